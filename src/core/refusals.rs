@@ -34,6 +34,7 @@ table! {
     TOO_MANY_OPS = InvalidArgument "too many operations in txn request";
     DUPLICATE_KEY = InvalidArgument "duplicate key given in txn request";
     INVALID_SORT_OPTION = InvalidArgument "invalid sort option";
+    INVALID_COMPARE = InvalidArgument "unknown result or target in a compare";
     INVALID_CLIENT_API_VERSION = InvalidArgument "invalid client api version";
     MEMBER_BAD_URLS = InvalidArgument "given member URLs are invalid";
     REQUEST_TOO_LARGE = InvalidArgument "request is too large";

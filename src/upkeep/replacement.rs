@@ -21,6 +21,7 @@ use crate::succession::{self, Claim, Cluster, Denial, Step, decide, find};
 use crate::turns::State::Older;
 use kat_core::replica::{Identity, Replica};
 use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// How long the process at a peer URL may take to answer. A silent one counts as gone.
@@ -180,11 +181,12 @@ async fn judge(
     loop {
         replica.linearize().await.map_err(|_unavailable| no_leader())?;
         let matched = replica.matched().await.ok_or_else(no_leader)?;
+        let seen = replica.reader().members();
         match Box::pin(admit_pod(network, replica, (&claim, number), &matched)).await? {
             Some(Step::Admit(id)) => return Ok(id.0),
             Some(Step::Change(add)) => {
                 tracing::info!(event = "adding_member", name = claim.name, "a new pod joins");
-                change_members(replica, add).await?;
+                change_members(replica, add, &seen).await?;
                 continue;
             }
             None => {}
@@ -221,7 +223,7 @@ async fn judge(
         let (name, old) = (claim.name.as_str(), old_id.to_string());
         let text = "changing the members for one that has lost its raft log";
         tracing::warn!(event = "replacing_member", name, old, "{text}");
-        change_members(replica, change).await?;
+        change_members(replica, change, &seen).await?;
     }
 }
 
@@ -250,8 +252,12 @@ async fn admit_pod(
     Ok(step)
 }
 
-async fn change_members(replica: &Replica, change: Request) -> Result<(), Decision> {
-    let changed = replica.change_members(&Caller::agent(), change).await;
+async fn change_members(
+    replica: &Replica,
+    change: Request,
+    seen: &[Member],
+) -> Result<(), Decision> {
+    let changed = replica.change_members_from(&Caller::agent(), change, seen).await;
     changed.map(drop).map_err(|why| Decision::Wait(format!("the members were not changed: {why}")))
 }
 

@@ -317,6 +317,17 @@ impl Core {
         self.node.propose_conf_change(data, change.to_raft()).is_ok()
     }
 
+    /// Proposes a change that was checked at a log index. A follower sends that index to the leader
+    /// in the field `index`, which raft ignores in a proposal.
+    pub(crate) fn propose_checked(&mut self, change: Change, data: Vec<u8>, at: LogIndex) -> bool {
+        let is_taken = self.propose_change(change, data);
+        let is_forwarded = is_taken && !self.role().is_leader;
+        if let Some(message) = self.node.raft.msgs.last_mut().filter(|_| is_forwarded) {
+            message.index = at.0;
+        }
+        is_taken
+    }
+
     /// The store has carried out the change of members at `index`, or refused it.
     pub fn on_changed(&mut self, index: LogIndex, is_done: bool) {
         if index <= self.restored {

@@ -5,15 +5,22 @@
 //! raft leader, also those that other members have passed on. A member that passes one on
 //! does so again when the raft leader changes or nothing comes of it: the store refuses a
 //! change that was made before, and the first answer is the one that counts.
+//!
+//! A change may have a [`ChangeCheck`], such as the quorum check. The caller's member runs it
+//! before each attempt, and sends the applied index of that moment with the change. The leader
+//! drops the attempt if the log has another change after that index. The caller's member sees that
+//! change too, and checks again. So a change applies to exactly the members that it was checked on.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::time::Duration;
 
 use super::failure::Unavailable;
 use super::inbox::Proposal;
 use super::shared::Shared;
-use crate::consensus::{Change, Core, Role};
+use crate::consensus::{Change, Committed, Core, Role};
 use crate::store::Membership;
+use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, Term};
 
 /// Changes of other members' callers that wait here; one beyond is dropped, and its
@@ -22,14 +29,28 @@ const FORWARDED_MAX: usize = 256;
 /// How long the log may take for a change before it is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
+/// The precondition of a change: a predicate on the member list. The driver runs it, so it must
+/// not block.
+pub(super) struct ChangeCheck(pub(super) Box<Predicate>);
+
+type Predicate = dyn Fn(&[Member]) -> bool + Send + Sync;
+
+impl fmt::Debug for ChangeCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ChangeCheck")
+    }
+}
+
 /// Changes that wait, the first of them perhaps proposed.
 #[derive(Default)]
 pub(super) struct Changes {
     waiting: VecDeque<Waiting>,
-    /// Since when, and in which term, the first one is in the log or on its way.
-    proposed: Option<(Term, Duration)>,
     /// The term and the index of the entry that ends a migration.
     finishing: Option<(Term, LogIndex)>,
+    /// The last committed entry that the driver has seen.
+    committed: LogIndex,
+    /// An index after which no committed entry adds, removes or promotes a member.
+    last_change: LogIndex,
 }
 
 struct Waiting {
@@ -39,13 +60,28 @@ struct Waiting {
     entry: Vec<u8>,
     /// The caller on this member; `None` if it is on another one.
     count: Option<u64>,
+    check: Option<ChangeCheck>,
+    /// The last attempt of the caller's member.
+    attempt: Option<Attempt>,
+}
+
+/// One proposal of a change.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The log index at which the change was checked.
+    checked_at: LogIndex,
+    /// The term of the proposal; unknown for a forwarded one.
+    term: Option<Term>,
+    /// The time at which it counts as lost.
+    deadline: Duration,
 }
 
 impl Changes {
     /// Takes the change of a caller on this member.
-    pub(super) fn push(&mut self, change: Option<Change>, proposal: Proposal) {
-        let count = Some(proposal.count);
-        self.waiting.push_back(Waiting { change, entry: proposal.into_entry(), count });
+    pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
+        let (count, check) = (Some(proposal.count), proposal.check.take());
+        let entry = proposal.into_entry();
+        self.waiting.push_back(Waiting { change, entry, count, check, attempt: None });
     }
 
     /// Proposes the end of a migration, if this member leads these members and no change of them
@@ -70,56 +106,97 @@ impl Changes {
     }
 
     /// Takes the change that another member has passed on.
-    pub(super) fn push_forwarded(&mut self, change: Change, entry: Vec<u8>) {
-        let is_waiting = self.waiting.iter().any(|waiting| waiting.entry == entry);
-        if !is_waiting && self.waiting.len() < FORWARDED_MAX {
-            self.waiting.push_back(Waiting { change: Some(change), entry, count: None });
+    pub(super) fn push_forwarded(
+        &mut self,
+        change: Change,
+        entry: Vec<u8>,
+        checked_at: LogIndex,
+        now: Duration,
+    ) {
+        let attempt = Some(Attempt { checked_at, term: None, deadline: now + RETRY_AFTER });
+        self.waiting.retain(|waiting| waiting.count.is_some() || waiting.entry != entry);
+        let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
+        if !is_own && self.waiting.len() < FORWARDED_MAX {
+            let change = Some(change);
+            self.waiting.push_back(Waiting { change, entry, count: None, check: None, attempt });
+        }
+    }
+
+    /// Notes the changes among newly committed entries. The applier answers their callers.
+    pub(super) fn on_committed(&mut self, entries: &[Committed]) {
+        for entry in entries {
+            self.skip_to(LogIndex(entry.index.0 - 1));
+            self.committed = self.committed.max(entry.index);
+            let Some(change) = entry.change else { continue };
+            self.waiting.retain(|waiting| waiting.entry != entry.data);
+            if !matches!(change, Change::Update(_)) {
+                self.last_change = self.last_change.max(entry.index);
+            }
+        }
+    }
+
+    /// Counts unseen entries as changes: those before a restart, and those in a snapshot.
+    fn skip_to(&mut self, index: LogIndex) {
+        if self.committed < index {
+            (self.committed, self.last_change) = (index, index);
         }
     }
 
     /// Proposes the first change, if none is under way.
     pub(super) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
-        let role = core.role();
-        self.forget_answered(shared);
-        let is_proposed = |(term, since): (Term, Duration)| {
-            term == role.term && now < since.saturating_add(RETRY_AFTER)
-        };
-        let is_busy = self.proposed.is_some_and(is_proposed) || core.is_transferring();
+        if self.waiting.is_empty() {
+            return;
+        }
+        let (role, applied) = (core.role(), shared.reader.applied());
+        self.skip_to(applied);
+        self.forget_outdated(shared, now);
         self.finishing.take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied());
-        if is_busy || self.finishing.is_some() || !core.may_change() {
+        let is_busy = self.finishing.is_some() || core.is_transferring() || !core.may_change();
+        if is_busy || applied < self.last_change {
             return;
         }
-        self.proposed = None;
-        let Some(next) = self.waiting.front() else { return };
-        if next.change == Some(Change::Leave(shared.identity.member)) && hands_over(core, role) {
-            return;
-        }
-        let is_taken = match next.change {
-            Some(change) => core.propose_change(change, next.entry.clone()),
-            None => core.propose(next.entry.clone()),
-        };
-        if is_taken {
-            self.proposed = Some((role.term, now));
-        }
-        // One that is not repeated needs no place here.
-        if next.count.is_none() || next.change.is_none() || !is_taken {
-            let count = self.waiting.pop_front().and_then(|waiting| waiting.count);
-            self.proposed = None;
-            if let (false, Some(count)) = (is_taken, count) {
+        while let Some(next) = self.waiting.front_mut() {
+            // Only this attempt can still be committed.
+            let open = next.attempt.filter(|it| self.last_change <= it.checked_at);
+            if open.is_some_and(|it| it.term == Some(role.term) && now < it.deadline) {
+                return;
+            }
+            if next.check.as_ref().is_some_and(|check| !check.0(&shared.reader.members())) {
+                let why = open.map_or(Unavailable::LeaderChanged, |_| Unavailable::TimedOut);
+                shared.pending.fail(next.count.as_slice(), why);
+                self.waiting.pop_front();
+                continue;
+            }
+            if next.change == Some(Change::Leave(shared.identity.member)) && hands_over(core, role)
+            {
+                return;
+            }
+            let is_taken = match next.change {
+                Some(change) => core.propose_checked(change, next.entry.clone(), applied),
+                None => core.propose(next.entry.clone()),
+            };
+            let (term, deadline) = (Some(role.term), now + RETRY_AFTER);
+            next.attempt = Some(Attempt { checked_at: applied, term, deadline });
+            if let (false, Some(count)) = (is_taken, next.count) {
                 shared.counters.proposals_failed.inc();
                 shared.pending.fail(&[count], Unavailable::Overloaded);
             }
+            // One that is not repeated needs no place here.
+            if next.count.is_none() || next.change.is_none() || !is_taken {
+                self.waiting.pop_front();
+            }
+            return;
         }
     }
 
-    /// Forgets the changes whose callers were answered or have gone.
-    fn forget_answered(&mut self, shared: &Shared) {
-        let first = self.waiting.front().map(|first| first.count);
-        let waits = |count: u64| shared.pending.is_waiting_untimed(count);
-        self.waiting.retain(|waiting| waiting.count.is_none_or(waits));
-        if self.waiting.front().map(|first| first.count) != first {
-            self.proposed = None;
-        }
+    /// Forgets the changes whose callers have gone, and forwarded ones with an outdated check.
+    fn forget_outdated(&mut self, shared: &Shared, now: Duration) {
+        let is_current = |it: Attempt| self.last_change <= it.checked_at && now < it.deadline;
+        self.waiting.retain(|waiting| match (waiting.count, waiting.change) {
+            (Some(count), _) => shared.pending.is_waiting_untimed(count),
+            (None, Some(Change::Update(_))) => true,
+            (None, _) => waiting.attempt.is_some_and(is_current),
+        });
     }
 }
 

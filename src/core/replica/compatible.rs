@@ -42,7 +42,7 @@ impl Shared {
         }
         let id = self.migration.request_id(count);
         let command = store::stock::encode(&self.reader, id, caller, request)?;
-        Ok(Proposal { count, command, is_etcd: true })
+        Ok(Proposal { count, command, is_etcd: true, check: None })
     }
 
     fn encode_own(
@@ -55,7 +55,7 @@ impl Shared {
         let id = ProposalId { member: self.identity.member, boot: self.boot, count };
         let mut command = Vec::with_capacity(COMMAND_BYTES);
         store::append_stamped(&mut command, id, caller, request, stamp);
-        Proposal { count, command, is_etcd: false }
+        Proposal { count, command, is_etcd: false, check: None }
     }
 
     /// Returns the entries of a command of the leader itself.
@@ -107,7 +107,7 @@ impl Replica {
         let count =
             shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
         let command = store::stock::encode_release(shared.migration.request_id(count), release);
-        let proposal = Proposal { count, command, is_etcd: true };
+        let proposal = Proposal { count, command, is_etcd: true, check: None };
         shared.inbox.propose(proposal).inspect_err(|_| shared.pending.forget(count))?;
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }

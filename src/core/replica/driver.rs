@@ -180,6 +180,7 @@ impl Driver {
         self.propose(proposals);
         self.keep_leases(now);
         let mut turn = self.run_core(now);
+        self.changes.on_committed(&turn.committed);
         let committed = turn.committed.iter().map(weight).sum();
         self.shared.progress.expect(committed);
         self.watchdog.on_turn(&turn, committed);
@@ -324,8 +325,11 @@ impl Driver {
         let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
         if !changes.is_empty() {
             let takes = self.core.role().is_leader || message.entries.iter().any(is_etcd);
+            // etcd and kat 0.5.0 do not send the index of their check.
+            let sent = (message.index > 0).then_some(LogIndex(message.index));
+            let checked_at = sent.unwrap_or(self.core.role().commit);
             for (change, entry) in changes.into_iter().filter(|_| takes) {
-                self.changes.push_forwarded(change, entry);
+                self.changes.push_forwarded(change, entry, checked_at, now);
             }
             return;
         }

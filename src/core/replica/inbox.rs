@@ -24,6 +24,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 
+use super::changes::ChangeCheck;
 use super::failure::Unavailable;
 use super::received::Received;
 use crate::budget;
@@ -106,6 +107,8 @@ pub struct Proposal {
     pub(super) command: Vec<u8>,
     /// Whether the command is a whole entry of etcd.
     pub(super) is_etcd: bool,
+    /// The precondition of a membership change.
+    pub(super) check: Option<ChangeCheck>,
 }
 
 impl Proposal {

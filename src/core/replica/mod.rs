@@ -56,6 +56,7 @@ mod journal;
 mod lag;
 mod leases;
 mod marks;
+mod membership;
 mod migration;
 mod open;
 mod options;

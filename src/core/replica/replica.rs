@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::counters::Counters;
-use super::failure::{Failure, Outcome, Unavailable};
+use super::failure::{Failure, Unavailable};
 use super::fair::Meter;
 use super::inbox::Input;
 use super::journal::Journal;
@@ -17,9 +17,9 @@ use super::leases::lessor::Remaining;
 use super::shared::Shared;
 use super::status::Status;
 use super::watchers::{WatchOptions, WatchStream};
-use crate::consensus::{Change, History, Identity};
+use crate::consensus::{History, Identity};
 use crate::engine::Panic;
-use crate::store::{Caller, Reader, Rejection, Request};
+use crate::store::{Access, Caller, Reader};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -96,49 +96,6 @@ impl Replica {
     /// Proposals that wait for their answer.
     pub fn pending(&self) -> usize {
         self.shared.pending.len()
-    }
-
-    /// Has the members changed, and waits for as long as the caller does.
-    ///
-    /// # Errors
-    /// A refusal of the store, too many callers that wait, a member that stops.
-    pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
-        if self.reader().is_compatible() {
-            self.check_for_etcd(caller, &request).await?;
-        }
-        let outcome = self.submit_change(caller, request)?;
-        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
-    }
-
-    /// Hands in a change of members: one is made at a time, for as long as its
-    /// caller waits.
-    ///
-    /// # Errors
-    /// No change of members, too many callers that wait, a member that stops.
-    pub fn submit_change(
-        &self,
-        caller: &Caller,
-        request: Request,
-    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        let shared = &self.shared;
-        let change = match &request {
-            Request::MemberAdd(add) => {
-                let member = add.member.as_ref().ok_or(Rejection::Malformed)?;
-                let id = MemberId(member.id);
-                if member.is_learner { Change::Listen(id) } else { Change::Vote(id) }
-            }
-            Request::MemberPromote(promote) => Change::Vote(MemberId(promote.member)),
-            Request::MemberRemove(remove) => Change::Leave(MemberId(remove.member)),
-            Request::MemberUpdate(update) => Change::Update(MemberId(update.member)),
-            _ => return Err(Rejection::Malformed.into()),
-        };
-        let (answer, outcome) = oneshot::channel();
-        let count = shared.pending.register_untimed(answer)?;
-        let proposal = shared.encode(count, caller, request)?;
-        // kat's own update is a normal entry.
-        let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
-        shared.inbox.push(Input::Change(change, proposal));
-        Ok(outcome)
     }
 
     /// How much of its log the members have, as a raft leader knows it; `None`
@@ -352,6 +309,25 @@ impl Replica {
         let ttl = self.renew(id).await?;
         self.confirm_leadership(term).await?;
         Ok(ttl)
+    }
+
+    /// Repeats, on the raft leader, the permission check of a renewal. `caller` has the auth
+    /// revision of the member that checked first, or 0 if authentication was off there.
+    ///
+    /// # Errors
+    /// This member does not lead.
+    #[doc(hidden)]
+    pub async fn may_renew(&self, caller: &Caller, id: LeaseId) -> Result<bool, Failure> {
+        let (shared, reader) = (&self.shared, self.reader());
+        self.keep_clock().await?;
+        if !reader.is_auth_on() {
+            return Ok(true);
+        }
+        // A slow applier must not cost a client its lease.
+        let left = shared.lessor.remaining(id, shared.now()).map_or(LEASE_PATIENCE, |it| it.left);
+        self.applied_within(self.status().commit, LEASE_PATIENCE.min(left / 4)).await.ok();
+        Ok(caller.auth_revision == reader.auth_revision()
+            && reader.may_use(caller, id, Access::Write).is_ok())
     }
 
     async fn renew(&self, id: LeaseId) -> Result<i64, Failure> {

@@ -340,7 +340,8 @@ impl Store {
         work: &mut Work,
     ) -> Result<Reply, Rejection> {
         let mut state = self.shared.state.write();
-        let token = state.accounts.change(change, index, work)?;
+        let format = state.members.format();
+        let token = state.accounts.change(change, index, format, work)?;
         self.shared.is_auth_on.store(state.accounts.is_on(), Ordering::Release);
         let revision = state.keyspace.revision;
         Ok(match token {

@@ -17,9 +17,9 @@ use prost::Message;
 
 use super::command::AccountChange as Change;
 use super::outcome::{Damaged, Reduced, TokenChange};
-use super::permissions::{Rights, is_valid};
+use super::permissions::{Access, Rights, grants, is_valid};
 use super::rejection::Denied;
-use super::schema::{AUTH, number};
+use super::schema::{AUTH, GRANTS_FORMAT, number};
 pub(super) use super::schema::{ROLE, USER};
 use super::work::Work;
 use crate::engine::Batch;
@@ -46,10 +46,10 @@ impl Reduced {
             Change::UserChangePassword(request) => Some(Reduced::Of(request.name.clone())),
             Change::UserDelete(request) => Some(Reduced::Of(request.name.clone())),
             Change::UserRevokeRole(request) => Some(Reduced::Of(request.name.clone())),
-            // A right to write may take the place of one to read.
+            // A permission without reads may replace one with them.
             Change::RoleGrantPermission(request) => {
-                let given = request.perm.as_ref().map(Permission::perm_type);
-                (given == Some(Type::Write)).then_some(Reduced::OfAll)
+                let reads = request.perm.as_ref().is_some_and(|it| grants(it, Access::Read));
+                (!reads).then_some(Reduced::OfAll)
             }
             Change::Enable(_) | Change::RoleDelete(_) | Change::RoleRevokePermission(_) => {
                 Some(Reduced::OfAll)
@@ -186,11 +186,12 @@ impl Accounts {
         Ok(user.password.to_vec())
     }
 
-    /// Carries a change out; the token, if it was a login.
+    /// Applies a change by the rules of a storage format. Returns the token of a login.
     pub(super) fn change(
         &mut self,
         change: Change,
         index: LogIndex,
+        format: u32,
         work: &mut Work,
     ) -> Result<Option<String>, Denied> {
         let revision = self.revision;
@@ -206,7 +207,7 @@ impl Accounts {
             Change::UserRevokeRole(request) => self.revoke_role(&request, &mut work.batch)?,
             Change::RoleAdd(request) => self.add_role(request, &mut work.batch)?,
             Change::RoleDelete(request) => self.delete_role(&request, &mut work.batch)?,
-            Change::RoleGrantPermission(request) => self.grant(request, &mut work.batch)?,
+            Change::RoleGrantPermission(request) => self.grant(request, format, &mut work.batch)?,
             Change::RoleRevokePermission(request) => self.revoke(&request, &mut work.batch)?,
         }
         if self.revision != revision {
@@ -393,6 +394,7 @@ impl Accounts {
     fn grant(
         &mut self,
         request: pb::AuthRoleGrantPermissionRequest,
+        format: u32,
         batch: &mut Batch,
     ) -> Result<(), Denied> {
         let given = request.perm.ok_or(Denied::PermissionNotGiven)?;
@@ -401,11 +403,18 @@ impl Accounts {
         }
         let role = self.roles.get_mut(&request.name).ok_or(Denied::RoleNotFound)?;
         let all = &mut role.key_permission;
-        // As in etcd: of all with this key, only the first can be replaced.
-        let place = all.partition_point(|held| held.key < given.key);
         let is_same =
             |held: &Permission| held.key == given.key && held.range_end == given.range_end;
-        if all.get(place).is_some_and(is_same) {
+        let place = if GRANTS_FORMAT <= format {
+            let mut is_first = true;
+            all.retain(|held| !is_same(held) || std::mem::take(&mut is_first));
+            all.iter().position(is_same)
+        } else {
+            // etcd and kat 0.5.0 compare only the first permission with this key.
+            let first = all.partition_point(|held| held.key < given.key);
+            all.get(first).is_some_and(is_same).then_some(first)
+        };
+        if let Some(place) = place {
             all[place].perm_type = given.perm_type;
         } else {
             all.push(given);

@@ -128,5 +128,5 @@ pub use outcome::{
 pub use reader::Reader;
 pub use rejection::{Denied, Rejection};
 pub use schema::{ENGINE, FORMAT};
-pub use schema::{MIGRATED_FORMAT, SEGMENTS_FORMAT};
+pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT, SEGMENTS_FORMAT};
 pub use view::Pace;

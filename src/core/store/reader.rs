@@ -212,6 +212,18 @@ impl Reader {
     /// # Errors
     /// Those of what takes the bytes.
     pub fn snapshot<W: Write>(&self, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
+        self.snapshot_with_revision(|bytes, _| begin(bytes))
+    }
+
+    /// Writes a [`Reader::snapshot`], and also passes its revision to `begin`.
+    ///
+    /// # Errors
+    /// Those of the sink.
+    #[doc(hidden)]
+    pub fn snapshot_with_revision<W: Write>(
+        &self,
+        begin: impl FnOnce(u64, i64) -> W,
+    ) -> io::Result<W> {
         export::write(&self.shared(), begin)
     }
 

@@ -67,9 +67,9 @@ pub(super) const META: Family = Family(5);
 pub(super) const VALUES: Family = Family(6);
 
 /// The newest format that this version knows. It rises by one with each release that adds a
-/// command or a row. A store has it from when all members of its cluster know it, so that
+/// command, a row or a rule. A store has it from when all members of its cluster know it, so that
 /// members can be upgraded one by one, and put back until the last one is upgraded.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 /// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
 /// the row `compatible` until the migration is finished.
 pub const MIGRATED_FORMAT: u32 = 2;
@@ -78,6 +78,8 @@ pub const MIGRATED_FORMAT: u32 = 2;
 pub const SEGMENTS_FORMAT: u32 = 3;
 /// The format from which large rows are split (`rows/`). Snapshots have whole rows.
 pub(super) const SPLIT_FORMAT: u32 = 4;
+/// The format from which a grant replaces every permission that its role has for the same range.
+pub const GRANTS_FORMAT: u32 = 5;
 /// The row `converted` at the end: it is after all keys.
 pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
 /// The format with which every store begins.

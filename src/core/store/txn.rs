@@ -198,8 +198,8 @@ fn check_lease(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     Err(Rejection::LeaseNotFound)
 }
 
-/// Whether a range of a txn can be read; etcd takes a negative revision at its
-/// word here, and nowhere else.
+/// Whether a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and treat
+/// it as compacted. This release proposes 0 instead.
 fn check_range(request: &RangeRequest, current: Published) -> Result<(), Rejection> {
     range::check(request)?;
     if request.revision < 0 && request.revision < current.compacted {
@@ -249,7 +249,7 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
 }
 
 /// What etcd makes of numbers that it does not know: an unknown target is equal
-/// to its operand, an unknown result holds.
+/// to its operand, an unknown result holds. Only etcd and kat 0.5.0 log such a compare.
 struct Test<'a> {
     result: Option<CompareResult>,
     target: Option<CompareTarget>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::changes::{is_up, remove_member};
+use super::changes::{is_up, remove_if_learner};
 use crate::context::node::NodeContext;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
@@ -40,7 +40,7 @@ pub(crate) async fn run(local: NodeContext) {
         let new = new.map(|member| (member.id, is_up(&local.replica, &local.peers, member.id)));
         for id in absent(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
             let member = format!("{id:x}");
-            match remove_member(&local.replica, id).await {
+            match remove_if_learner(&local.replica, id).await {
                 Ok(()) => {
                     let text = "removed a learner that never connected";
                     tracing::warn!(event = "absent_learner", member, "{text}");

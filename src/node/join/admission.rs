@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use tokio::time::sleep;
 
 use super::changes::{
-    Voters, change, is_up, name, refuse_for_stuck, remove_member, voters_down, voters_stuck,
+    Voters, change, is_up, name, refuse_for_stuck, remove_if_learner, voters_down, voters_stuck,
 };
 use super::tokens::{self, Holder, Row};
 use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
@@ -18,7 +18,7 @@ use crate::pki::{Pki, Subject};
 use kat_core::store::Request;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{MemberId, Revision};
-use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
+use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
 use kat_server::errors::{Kind, Report};
 use kat_server::process::START;
 
@@ -133,7 +133,8 @@ pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<S
                 old = format!("{:x}", dead.id),
                 "removed"
             );
-            remove_member(&local.replica, dead.id).await?;
+            // Removing a dead voter is safe after any other change.
+            change(&local.replica, Request::MemberRemove(MemberRemove { member: dead.id })).await?;
         }
         let Voters { total, up } = Voters::now(&local.replica, &local.peers);
         let then = Voters { total: total + 1, up: up + 1 };
@@ -184,7 +185,7 @@ async fn remove_learner(local: &NodeContext, row: &Row) -> Result<(), Report> {
     let Some(member) = member_of(local, row).filter(|member| member.is_learner) else {
         return Ok(());
     };
-    remove_member(&local.replica, member.id).await?;
+    remove_if_learner(&local.replica, member.id).await?;
     tracing::info!(event = "join_undone", member = format!("{:x}", member.id), "removed");
     Ok(())
 }
@@ -280,7 +281,7 @@ async fn make_way(
             continue;
         }
         if member.is_learner && !is_up(&local.replica, &local.peers, member.id) {
-            remove_member(&local.replica, member.id).await?;
+            remove_if_learner(&local.replica, member.id).await?;
             continue;
         }
         let (url, name) = (member.peer_ur_ls.join(", "), name(&member));

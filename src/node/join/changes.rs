@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use crate::context::node::NodeContext;
 use crate::status::stuck_voters;
-use kat_core::replica::{Failure, Replica};
+use kat_core::replica::{Failure, Outcome, Replica, Unavailable};
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
@@ -19,9 +19,16 @@ const CHANGE_WITHIN: Duration = Duration::from_secs(15);
 
 /// Changes the members, as the agent: users and roles of the store do not apply.
 pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Report> {
-    let changed = timeout(CHANGE_WITHIN, replica.change_members(&Caller::agent(), request)).await;
-    match changed {
+    await_change(replica.change_members(&Caller::agent(), request)).await
+}
+
+async fn await_change(change: impl Future<Output = Outcome>) -> Result<(), Report> {
+    match timeout(CHANGE_WITHIN, change).await {
         Ok(Ok(_)) => Ok(()),
+        Ok(Err(Failure::Unavailable(Unavailable::LeaderChanged))) => {
+            let what = "another change of the voters came first, so this one was not made";
+            Err(Kind::UNSAFE.report(what, "run the same command again"))
+        }
         Ok(Err(Failure::Rejected(why))) => {
             let fix = "wait until other changes are complete, and try again";
             Err(Kind::UNSAFE.report("the cluster refuses to change its members", fix).because(why))
@@ -31,9 +38,22 @@ pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Re
     }
 }
 
-/// Removes the member with this id.
-pub(super) async fn remove_member(replica: &Replica, member: u64) -> Result<(), Report> {
-    change(replica, Request::MemberRemove(MemberRemove { member })).await
+/// Removes a member, unless the voters differ from those in `seen`, on which the caller has
+/// decided.
+pub(super) async fn remove_member(
+    replica: &Replica,
+    member: u64,
+    seen: &[Member],
+) -> Result<(), Report> {
+    let request = Request::MemberRemove(MemberRemove { member });
+    await_change(replica.change_members_from(&Caller::agent(), request, seen)).await
+}
+
+/// Removes a learner, unless it has become a voter.
+pub(super) async fn remove_if_learner(replica: &Replica, member: u64) -> Result<(), Report> {
+    let request = Request::MemberRemove(MemberRemove { member });
+    let has_no_vote = move |all: &[Member]| all.iter().all(|it| it.id != member || it.is_learner);
+    await_change(replica.change_members_if(&Caller::agent(), request, has_no_vote)).await
 }
 
 fn no_quorum(why: &dyn std::fmt::Display) -> Report {

@@ -78,7 +78,7 @@ pub(crate) async fn remove(
         }
         // The others may refuse this member before it has received the commit of its own removal.
         tokio::select! {
-            removed = remove_member(&local.replica, member.id) => removed?,
+            removed = remove_member(&local.replica, member.id, &members) => removed?,
             Exclusion::Removed = local.peers.excluded(), if is_own => {}
         }
         let (name, voters) = (name(member), then.total);

@@ -152,6 +152,8 @@ impl Lifecycle {
         tasks.spawn(status::run(observer));
         status::register(observer);
         queries::register(transport);
+        api.register_queries();
+        versions::register(replica, transport);
         top::register(transport, api.load());
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         tasks.spawn(du::serve(transport.queries(), replica));

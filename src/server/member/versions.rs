@@ -24,12 +24,21 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use kat_core::replica::{Failure, Replica, Unavailable};
 use kat_core::store::{Caller, FORMAT, Request};
 use kat_proto::kat::log::ClusterVersion;
-use kat_wire::api::{Transport, Version};
+use kat_wire::api::{FORMAT_QUERY, Transport, Version};
 
 /// How often the raft leader checks the version.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// How long a member has to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+/// Registers the query with which a member asks the leader to check the version now.
+pub(crate) fn register(replica: &Replica, transport: &Transport) {
+    let parts = (replica.clone(), transport.clone());
+    transport.queries().register(FORMAT_QUERY, move |()| {
+        let (replica, peers) = parts.clone();
+        async move { Ok(update(&replica, &peers).await?) }
+    });
+}
 
 /// Checks the version periodically. It never returns.
 pub(crate) async fn run(replica: Replica, peers: Transport) {

@@ -189,10 +189,11 @@ fn promotion(member: MemberId) -> Request {
     Request::MemberPromote(MemberPromote { member: member.0 })
 }
 
-/// Changes the members, and tells whether that is known to be done.
+/// Changes the members unless another change of voters comes first, and tells whether that is known
+/// to be done.
 async fn change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
-    let agent = Caller::agent();
-    let changing = replica.change_members(&agent, request);
+    let (agent, seen) = (Caller::agent(), replica.reader().members());
+    let changing = replica.change_members_from(&agent, request, &seen);
     matches!(network.clock().timeout(CHANGE_WITHIN, changing).await, Some(Ok(_)))
 }
 

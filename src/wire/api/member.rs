@@ -11,6 +11,7 @@ use crate::api::memory::budget::{Budget, Share};
 use crate::api::memory::pool::Pool;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
+use crate::api::services::contenders::Contenders;
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::transport::Transport;
@@ -44,6 +45,8 @@ pub(crate) struct Member {
     pub(crate) audience: Mutex<Audience>,
     /// The URL that a node lists to its clients without TLS.
     pub(crate) plaintext_url: OnceLock<String>,
+    /// The open calls of `Lock` and `Campaign`.
+    pub(crate) contenders: Arc<Contenders>,
     /// The warnings about slow calls.
     pub(crate) slow_lines: SlowLines,
 }
@@ -192,6 +195,23 @@ impl Member {
         Ok(self.reader().may_administer(&caller)?)
     }
 
+    /// Returns the caller, once this member has the newest users and roles. etcd sends such calls
+    /// through its log, so without a raft leader the error is that of a proposal.
+    pub(crate) async fn current_caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        let replica = &self.replica;
+        replica.linearize().await.map_err(|why| match why {
+            Unavailable::TimedOut if replica.status().leader.is_none() => Unavailable::NotProposed,
+            why => why,
+        })?;
+        self.caller(credentials).await
+    }
+
+    /// Refuses callers that lack the role `root` in the cluster's newest state.
+    pub(crate) async fn may_administer_now(&self, credentials: &Credentials) -> Result<(), Status> {
+        let caller = self.current_caller(credentials).await?;
+        Ok(self.reader().may_administer(&caller)?)
+    }
+
     /// Refuses callers that `check` refuses; returns the caller.
     pub(crate) async fn admit(
         &self,
@@ -199,15 +219,25 @@ impl Member {
         check: impl Fn(&Reader, &Caller) -> Result<(), Rejection>,
     ) -> Result<Caller, Status> {
         if !self.reader().is_auth_on() {
-            return Ok(Caller::default());
+            return Ok(Caller {
+                is_agent: *credentials == Credentials::Agent,
+                ..Caller::default()
+            });
         }
-        let caller = self.caller(credentials).await?;
+        let mut caller = self.caller(credentials).await?;
         check(self.reader(), &caller)?;
+        if caller == Caller::default() {
+            // A txn without keys needs no login.
+            caller.auth_revision = self.reader().auth_revision();
+        }
         Ok(caller)
     }
 
     /// Refuses the response if permissions have changed since they were checked.
     pub(crate) fn check_admission_is_current(&self, caller: &Caller) -> Result<(), Status> {
+        if caller.auth_revision == 0 && !caller.is_agent && self.reader().is_auth_on() {
+            return Err(status::USER_EMPTY.into());
+        }
         if caller.auth_revision != 0 && caller.auth_revision != self.reader().auth_revision() {
             return Err(status::AUTH_OLD_REVISION.into());
         }
@@ -258,6 +288,8 @@ impl Member {
         let caller = self.proposer(credentials, &request).await?;
         let begin = Begin::of(self);
         let turn = self.await_turn(&caller, &request, &begin).await?;
+        // The store may have reached its quota during the wait.
+        self.check_space(credentials, &request).await?;
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
         if share.is_none() {
             return outcome.await.map_err(|failure| self.explain(failure, &begin));

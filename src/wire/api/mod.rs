@@ -64,7 +64,7 @@ pub use self::proxy::{Advertised, Registry, serve_proxy_as};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::{Api, HostLink};
 #[doc(hidden)]
-pub use self::services::auth::PASSWORD_BYTES_MAX;
+pub use self::services::auth::{FORMAT_QUERY, PASSWORD_BYTES_MAX};
 pub use self::tokens::jwt::Jwt;
 pub use self::tokens::keys::BadKeys;
 pub use crate::net::agent_client::AgentClient;

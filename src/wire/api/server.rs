@@ -52,6 +52,13 @@ impl Api {
         api
     }
 
+    /// Registers the queries that the services of other members send to this one.
+    #[doc(hidden)]
+    pub fn register_queries(&self) {
+        let member = &self.shared.services.member;
+        member.contenders.register(&member.peers);
+    }
+
     /// Serves clients on a listener until `stop`. After that, unary calls that are open
     /// have a second to finish, and streams end.
     pub fn serve(&self, listener: Listener, stop: CancellationToken) -> BoxFuture<'_, ()> {

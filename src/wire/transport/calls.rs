@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::identity::{CLUSTER, hex};
-use super::lease_routes::{InternalRequest, InternalResponse, PROTOBUF};
+use super::lease_routes::{InternalRequest, InternalResponse, PROTOBUF, RenewalRequest};
 use super::members;
 use super::stock::Program;
 use super::survey::responder;
@@ -28,7 +28,7 @@ use crate::net::connector::{host_and_port, page};
 use crate::net::resolver;
 use crate::net::respond::JSON;
 use kat_core::refusals;
-use kat_core::store::MIGRATED_FORMAT;
+use kat_core::store::{Caller, MIGRATED_FORMAT};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use kat_upkeep::Responder;
@@ -113,11 +113,24 @@ impl Transport {
     /// # Errors
     /// The member does not answer, or does not lead.
     pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
-        let body = pb::LeaseKeepAliveRequest { id: id.0 }.encode_to_vec();
+        self.renew_lease_as(leader, id, None).await
+    }
+
+    /// Renews a lease on the raft leader, which first checks the permissions of the caller, if any.
+    pub(crate) async fn renew_lease_as(
+        &self,
+        leader: MemberId,
+        id: LeaseId,
+        caller: Option<&Caller>,
+    ) -> Result<i64, Status> {
+        let user = caller.map(|it| it.user.clone());
+        let auth_revision = caller.map_or(0, |it| it.auth_revision);
+        let body = RenewalRequest { id: id.0, user, auth_revision }.encode_to_vec();
         let answer = self.post(leader, "/leases", body, &RENEWALS).await?;
         match answer.status {
             StatusCode::OK => Ok(decode::<pb::LeaseKeepAliveResponse>(&answer)?.ttl),
             StatusCode::NOT_FOUND => Ok(0),
+            StatusCode::FORBIDDEN if caller.is_some() => Err(refusals::PERMISSION_DENIED.into()),
             _ => Err(unavailable(&answer)),
         }
     }

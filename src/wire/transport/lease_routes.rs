@@ -14,6 +14,7 @@ use super::transport::Transport;
 use crate::net::blocking::run_blocking;
 use crate::net::respond::respond;
 use kat_core::replica::{Failure, Unavailable};
+use kat_core::store::Caller;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::LeaseId;
 
@@ -41,15 +42,33 @@ pub(super) struct InternalResponse {
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveResponse>,
 }
 
+/// etcd's `LeaseKeepAliveRequest`, with two fields for the leader's permission check. etcd and
+/// kat 0.5.0 ignore them.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct RenewalRequest {
+    #[prost(int64, tag = "1")]
+    pub(super) id: i64,
+    /// The client's user, if the leader must check its permissions.
+    #[prost(string, optional, tag = "1001")]
+    pub(super) user: Option<String>,
+    #[prost(uint64, tag = "1002")]
+    pub(super) auth_revision: u64,
+}
+
 /// Renews a lease.
 pub(super) async fn renew(
     State(transport): State<Transport>,
     request: Request,
 ) -> Result<Response, Refused> {
     let replica = &transport.attached()?.replica;
-    let pb::LeaseKeepAliveRequest { id } = decode(request).await?;
-    let ttl = replica.keep_alive_for_other(LeaseId(id)).await;
-    let ttl = ttl.map_err(|failure| refused(&failure, StatusCode::BAD_REQUEST))?;
+    let RenewalRequest { id, user, auth_revision } = decode(request).await?;
+    let failed = |failure| refused(&failure, StatusCode::BAD_REQUEST);
+    if let Some(caller) = user.map(|user| Caller { user, auth_revision, is_agent: false })
+        && !replica.may_renew(&caller, LeaseId(id)).await.map_err(failed)?
+    {
+        return Err(Refused::new(StatusCode::FORBIDDEN, "permission denied"));
+    }
+    let ttl = replica.keep_alive_for_other(LeaseId(id)).await.map_err(failed)?;
     if ttl <= 0 {
         return Err(not_found());
     }

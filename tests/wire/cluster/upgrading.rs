@@ -4,6 +4,8 @@
 
 use std::ops::Range;
 
+use kat::store::FORMAT;
+
 use super::founding::{check_all, followers, write_while};
 use super::{Cluster, READY};
 use crate::disk::noise;
@@ -58,9 +60,8 @@ fn no_write_fails_while_members_get_another_version() {
     };
     let before = block_on(hash_before(0));
     written.extend(write_while(&[cluster[0].endpoint()], || {
-        for event in ["log_upgraded", "store_converted"] {
-            until(event, || cluster.iter().all(|it| it.whole_log().contains(event)).then_some(()));
-        }
+        let is_raised = |it: &Server| it.whole_log().contains(&format!("\"format\":{FORMAT}"));
+        until("the storage format is raised", || cluster.iter().any(is_raised).then_some(()));
     }));
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);

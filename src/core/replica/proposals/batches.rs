@@ -21,7 +21,7 @@ pub(in crate::replica) struct Batch {
 pub(in crate::replica) fn pack(proposals: Vec<Proposal>, mut take: impl FnMut(Batch)) {
     let mut left: usize = proposals.iter().map(|proposal| proposal.command.len()).sum();
     let mut batch = Batch { counts: Vec::with_capacity(proposals.len()), ..Batch::default() };
-    for Proposal { count, command, is_etcd } in proposals {
+    for Proposal { count, command, is_etcd, .. } in proposals {
         let bytes = command.len();
         let fits = batch.bytes + bytes <= BATCH_BYTES_MAX && batch.is_etcd == is_etcd;
         if !fits && !batch.counts.is_empty() {
@@ -52,8 +52,12 @@ mod tests {
     #[test]
     fn commands_of_kat_share_an_entry_and_those_of_etcd_do_not() {
         let proposals = [(true, 9), (true, 9), (false, 9), (false, 9), (false, BATCH_BYTES_MAX)];
-        let proposal =
-            |(count, (is_etcd, bytes))| Proposal { count, command: vec![0; bytes], is_etcd };
+        let proposal = |(count, (is_etcd, bytes))| Proposal {
+            count,
+            command: vec![0; bytes],
+            is_etcd,
+            check: None,
+        };
         let mut packed = Vec::new();
         pack((1..).zip(proposals).map(proposal).collect(), |batch| {
             packed.push((batch.entries.len(), batch.counts));

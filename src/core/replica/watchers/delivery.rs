@@ -75,12 +75,13 @@ impl WatchStream {
     /// Sends a revision whose events stay in the store, after the batch before it.
     fn send_long(&mut self, number: u64, fragments: Vec<EventRows>) {
         self.send_batch(number);
-        let (current, count) = (self.current(), fragments.len());
+        let count = fragments.len();
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         watcher.quiet = false;
         for (place, rows) in (1..).zip(fragments) {
             self.hub.count_told(rows.events());
-            let response = WatchResponse { fragment: place < count, ..watcher.response(current) };
+            let response =
+                WatchResponse { fragment: place < count, ..watcher.response(watcher.next) };
             self.responses.push_back(Outgoing { response, rows: Some(rows) });
         }
     }
@@ -164,13 +165,15 @@ impl WatchStream {
         Some(slice.current)
     }
 
-    /// Sends the batch of a watcher, under a revision that is not below its
-    /// events.
+    /// Sends the batch of a watcher. Its header has a revision up to which the watcher then has all
+    /// events, because Node's `etcd3` resumes after the header.
     fn send_batch(&mut self, number: u64) {
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         let (events, share) = std::mem::take(&mut watcher.batch).end(self.hub.batch_memory());
         self.share.merge(share);
-        self.send(number, self.current(), events);
+        let last = events.last().and_then(|event| event.kv.as_ref());
+        let revision = last.map_or(0, |kv| kv.mod_revision).max(watcher.next.0 - 1);
+        self.send(number, Revision(revision), events);
     }
 
     fn end_compacted(&mut self, number: u64, compacted: Revision) {

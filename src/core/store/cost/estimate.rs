@@ -46,7 +46,7 @@ pub struct Estimate {
     pub is_loose: bool,
     /// Whether any branch writes.
     pub writes: bool,
-    /// Whether any range must be linearizable.
+    /// Whether a read must be linearizable: it has no range, or one that is not serializable.
     pub is_linearizable: bool,
     /// Whether a txn has nested txns.
     pub is_nested: bool,
@@ -76,7 +76,7 @@ impl Reader {
     pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
         let mut walk = Walk::new(self, steps);
         let cost = walk.operation(operation);
-        Estimate { cost, ..walk.estimate }
+        walk.finish(cost)
     }
 
     /// Estimates a txn, and finds its costliest part if it succeeds, and if it fails.
@@ -84,7 +84,7 @@ impl Reader {
     pub fn estimate_txn<'a>(&self, txn: &'a TxnRequest) -> (Estimate, [Option<Heaviest<'a>>; 2]) {
         let mut walk = Walk::new(self, QUICK_STEPS);
         let (cost, heaviest) = walk.txn(txn);
-        (Estimate { cost, ..walk.estimate }, heaviest)
+        (walk.finish(cost), heaviest)
     }
 
     /// Estimates the end of a lease.
@@ -164,6 +164,7 @@ struct Walk<'r, 'a> {
     reader: &'r Reader,
     steps: usize,
     estimate: Estimate,
+    has_range: bool,
     heaviest: Option<Heaviest<'a>>,
     /// The earlier puts of a txn, which its later ranges find, and their bytes.
     puts: Vec<&'a PutRequest>,
@@ -175,13 +176,19 @@ struct Walk<'r, 'a> {
 impl<'r, 'a> Walk<'r, 'a> {
     fn new(reader: &'r Reader, steps: usize) -> Walk<'r, 'a> {
         let (estimate, heaviest, puts, put_bytes, deleted) = Default::default();
-        Walk { reader, steps, estimate, heaviest, puts, put_bytes, deleted }
+        Walk { reader, steps, estimate, has_range: false, heaviest, puts, put_bytes, deleted }
+    }
+
+    fn finish(&self, cost: Cost) -> Estimate {
+        let is_linearizable = self.estimate.is_linearizable || !self.has_range;
+        Estimate { cost, is_linearizable, ..self.estimate }
     }
 
     fn operation(&mut self, operation: Operation<'a>) -> Cost {
         let (op, key, end, cost) = match operation {
             Operation::Range(range) => {
                 self.estimate.is_linearizable |= !range.serializable;
+                self.has_range = true;
                 // After a deletion, a limit reaches that many keys further.
                 let limit = range.limit.saturating_add(self.deleted * i64::from(range.limit > 0));
                 let further =

@@ -74,7 +74,7 @@ fn saturated(bytes: i64) -> u32 {
 pub(crate) enum Fate {
     /// Reads find it.
     Survives,
-    /// Only lists that began before the compaction find it.
+    /// Only older lists, or watchers that start at the compaction, find it. HashKV omits it.
     Retained,
     /// It is removed.
     Goes,
@@ -250,9 +250,11 @@ impl KeyIndex {
         retained
     }
 
-    /// Whether a version at or below a compaction stays, likewise.
+    /// Whether a version at or below a compaction stays, likewise. All versions of the compaction's
+    /// own revision stay: a txn may change a key twice, and a watcher gets both events.
     pub(crate) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
         match listed {
+            _ if version.main == compacted => true,
             [] => self.survivor(compacted) == Some(version),
             _ => self.retained(compacted, listed).contains(&version),
         }
@@ -273,10 +275,11 @@ impl KeyIndex {
         }
         let Some(rare) = &mut self.rare else { return Trimmed::Kept(0) };
         let (older, mut freed) = (&mut rare.older, 0);
+        let below = retained.partition_point(|version| version.main < compacted);
         // A purge calls this for each row that goes. Only the first call may copy the history.
-        if older.partition_point(|row| row.main <= compacted) > retained.len() {
+        if older.partition_point(|row| row.main < compacted) > below {
             older.retain(|row| {
-                let stays = row.main > compacted || retained.contains(&row.version());
+                let stays = row.main >= compacted || retained.contains(&row.version());
                 freed += if stays { 0 } else { row.bytes() };
                 stays
             });

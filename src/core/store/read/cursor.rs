@@ -54,25 +54,6 @@ impl Cursor {
         Vec::new()
     }
 
-    /// How many of the next keys are larger together than so many bytes; `None` if all that are
-    /// left are smaller.
-    pub(crate) fn keys_beyond(mut self, source: Source<'_>, bytes_max: usize) -> Option<usize> {
-        let (mut keys, mut bytes) = (0, 0);
-        loop {
-            let picks = self.slice(source, SLICE_KEYS_MAX);
-            if picks.is_empty() {
-                return None;
-            }
-            for pick in picks {
-                keys += 1;
-                bytes += pick.row_len();
-                if bytes > bytes_max {
-                    return Some(keys);
-                }
-            }
-        }
-    }
-
     /// How many keys are left.
     pub(crate) fn count(mut self, source: Source<'_>) -> i64 {
         let mut count = 0;

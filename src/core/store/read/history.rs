@@ -210,11 +210,7 @@ fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -
             [REVISIONS, VALUES].into_iter().for_each(|it| shared.engine.prefetch(it, &keys));
         }
         let Some(row) = shared.rows().get(&version.key()) else {
-            // A purge up to this very revision leaves only the last change of a key.
-            if version.main != view.at {
-                shared.rows().fail(&damaged(&version.key()));
-            }
-            continue;
+            shared.rows().fail(&damaged(&version.key()));
         };
         piece.push(*version, row);
     }

@@ -1,10 +1,9 @@
 //! Range: the live keys of a range at one revision.
 //!
 //! Keys come in their natural order, so the usual request stops as soon as it
-//! has enough. An explicit order or a bound on revisions needs a look at all keys,
+//! has enough. Another order or a bound on revisions needs a look at all keys,
 //! of which only those stay in memory that the limit may still admit. Only a sort by value
-//! fetches the rows of the others. Two oddities are etcd's: a sort target without an order
-//! sorts what the limit has left over, and keys without values show no lease.
+//! fetches the rows of the others. A sort target without an order sorts in ascending order.
 
 use std::cmp::Reverse;
 
@@ -45,11 +44,7 @@ impl<'a> Plan<'a> {
 
     /// Whether all keys must be seen before any can be left out.
     fn is_whole(&self) -> bool {
-        let is_natural = match self.order {
-            SortOrder::None => true,
-            SortOrder::Ascend => self.target == SortTarget::Key,
-            SortOrder::Descend => false,
-        };
+        let is_natural = self.target == SortTarget::Key && self.order != SortOrder::Descend;
         !is_natural || self.bounds_mod() || self.bounds_create()
     }
 
@@ -254,7 +249,7 @@ pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     bodies.map(body::decode).collect()
 }
 
-/// Keys without value and lease.
+/// Keys without their values.
 pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     let mut kvs = Vec::with_capacity(picks.len());
     for part in parts(&mut picks) {
@@ -271,15 +266,15 @@ pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
 
 /// The key is that of the index, so that the row is freed.
 fn take_head(pick: &mut Pick) -> KeyValue {
-    let (create_revision, version) = match (pick.head, pick.body.take()) {
-        (Some(head), _) => (head.create_revision, head.version),
+    let (create_revision, version, lease) = match (pick.head, pick.body.take()) {
+        (Some(head), _) => (head.create_revision, head.version, head.lease),
         (None, row) => {
             let kv = body::decode(row.expect("it was fetched"));
-            (kv.create_revision, kv.version)
+            (kv.create_revision, kv.version, kv.lease)
         }
     };
     let (key, mod_revision) = (std::mem::take(&mut pick.key), pick.version.main);
-    KeyValue { key, create_revision, mod_revision, version, ..KeyValue::default() }
+    KeyValue { key, create_revision, mod_revision, version, lease, value: Bytes::new() }
 }
 
 /// The answer about one key.
@@ -302,7 +297,7 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
 
 /// Whether keys come in their natural order and nothing else is asked for.
 pub(crate) fn is_natural(request: &RangeRequest) -> bool {
-    Plan::new(request).is_ok_and(|plan| !plan.is_whole() && plan.target == SortTarget::Key)
+    Plan::new(request).is_ok_and(|plan| !plan.is_whole())
 }
 
 /// Whether a request asks for whole rows in their natural order.

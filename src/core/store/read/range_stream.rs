@@ -4,10 +4,8 @@
 //! A slow client delays no compaction: if the revision is compacted, the stream
 //! ends, as in etcd. Chunks have as many keys as etcd's: ten at first, and then
 //! a number derived from the size of the previous chunk; a chunk of ours ends earlier only
-//! where it would cost too much memory. Keys come in their natural order. With a
-//! sort target but no order, etcd sorts each chunk by itself, and goes on behind
-//! the key that comes out last; so do we, although only ranges that fit into the
-//! first chunk are sorted by it. (etcd: server/etcdserver/v3_server.go.)
+//! where it would cost too much memory. A range in another order than that of its keys is one
+//! chunk, because all of it is in memory for the sort.
 
 use std::sync::Arc;
 
@@ -18,7 +16,6 @@ use super::range::{answer, full, header, heads, is_natural};
 use crate::store::index::keyspace::Wants;
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::schema::signed;
 use crate::store::view::{Shared, Source, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kat_proto::mvccpb::KeyValue;
@@ -38,7 +35,7 @@ pub struct RangeStream {
 
 enum Pieces {
     InOrder(InOrder),
-    Sorted(Sorted),
+    Sorted(RangeRequest),
 }
 
 impl RangeStream {
@@ -47,7 +44,7 @@ impl RangeStream {
         let pieces = if is_natural(request) || request.count_only {
             Pieces::InOrder(InOrder::new(view.source(), request, bytes_target))
         } else {
-            Pieces::Sorted(Sorted::new(request, bytes_target))
+            Pieces::Sorted(request.clone())
         };
         let (shared, revision) = (Arc::clone(view.shared()), view.published.revision);
         RangeStream { shared, revision, at: view.at, pieces, is_done: false }
@@ -64,7 +61,10 @@ impl RangeStream {
         let view = self.shared.view(self.at)?;
         let (kvs, end) = match &mut self.pieces {
             Pieces::InOrder(pieces) => pieces.next(view.source()),
-            Pieces::Sorted(pieces) => pieces.next(view.source())?,
+            Pieces::Sorted(request) => {
+                let RangeResponse { kvs, more, count, .. } = answer(view.source(), request, 0)?;
+                (kvs, Some(End { more, count }))
+            }
         };
         let Some(End { more, count }) = end else {
             return Ok(Some(RangeResponse { kvs, ..RangeResponse::default() }));
@@ -150,54 +150,5 @@ fn next_keys(keys: i64, bytes: usize, target: usize) -> i64 {
         keys if bytes < target / 2 => keys.saturating_mul(2),
         keys if bytes > target.saturating_mul(2) => (keys / 2).max(1),
         keys => keys,
-    }
-}
-
-/// Pieces that are sorted, each by itself.
-struct Sorted {
-    /// What is asked of the next piece.
-    request: RangeRequest,
-    /// Keys that may still be sent.
-    left: i64,
-    sent: i64,
-    bytes_target: usize,
-}
-
-impl Sorted {
-    fn new(request: &RangeRequest, bytes_target: usize) -> Sorted {
-        // etcd takes a negative limit for a limit, too, and finds it never reached.
-        let left = if request.limit == 0 { i64::MAX } else { request.limit };
-        let request = RangeRequest { limit: FIRST_KEYS.min(left), ..request.clone() };
-        Sorted { request, left, sent: 0, bytes_target }
-    }
-
-    fn next(&mut self, source: Source<'_>) -> Result<(Vec<KeyValue>, Option<End>), Rejection> {
-        // All keys of a piece are in memory to be sorted, and they may be much larger than those
-        // before.
-        let range = KeyRange::new(&self.request.key, &self.request.range_end);
-        let bytes_max = self.bytes_target.saturating_mul(2);
-        let max = Cursor::new(&range, Wants::default()).keys_beyond(source, bytes_max);
-        if let Some(max) = max.map(|max| signed(max as u64))
-            && !(1..=max).contains(&self.request.limit)
-        {
-            self.request.limit = max;
-        }
-        let piece = answer(source, &self.request, 0)?;
-        let bytes = piece.encoded_len();
-        let sent = signed(piece.kvs.len() as u64);
-        self.left -= sent;
-        self.sent += sent;
-        if let Some(last) = piece.kvs.last().filter(|_| piece.more) {
-            self.request.key = [&last.key[..], b"\0"].concat().into();
-        }
-        if !piece.more || self.left == 0 {
-            let range = KeyRange::new(&self.request.key, &self.request.range_end);
-            let rest = || Cursor::new(&range, Wants::default()).count(source);
-            let count = self.sent + if piece.more { rest() } else { 0 };
-            return Ok((piece.kvs, Some(End { more: piece.more, count })));
-        }
-        let keys = next_keys(self.request.limit, bytes, self.bytes_target);
-        self.request.limit = keys.min(self.left);
-        Ok((piece.kvs, None))
     }
 }

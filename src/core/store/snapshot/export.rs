@@ -47,17 +47,19 @@ use crate::store::members::Members;
 use crate::store::rows::reading::WholeRows;
 use crate::store::rows::stored::Stored;
 use crate::store::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, SPLIT_FORMAT,
-    Version, format_number, meta, number, pair,
+    ALARMS, AUTH, FIRST_FORMAT, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT,
+    Version, format_number, meta, number, pair, revision_start,
 };
 use crate::store::stock::names;
 use crate::store::view::Shared;
 use kat_proto::etcdserverpb as pb;
 
-/// Writes a snapshot; `begin` learns its size, and makes what takes its bytes.
-pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
+/// Writes a snapshot. `begin` gets its size in bytes and its revision, and returns the sink.
+pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64, i64) -> W) -> io::Result<W> {
     let frozen = shared.engine.freeze();
-    bolt::write(|file| Rows(&*frozen).fill(file, Recipient::Any), begin)
+    let rows = Rows(&*frozen);
+    let revision = rows.number(META, meta::REVISION).expect("every store has a revision");
+    bolt::write(|file| rows.fill(file, Recipient::Any), |bytes| begin(bytes, revision))
 }
 
 /// The reader of a snapshot.
@@ -133,7 +135,7 @@ impl Rows<'_> {
             let origin = origin.as_deref().filter(|_| recipient == Recipient::Member);
             origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
         })?;
-        file.bucket(b"key", |file| self.revisions(file))?;
+        file.bucket(b"key", |file| self.revisions(recipient, file))?;
         file.bucket(b"lease", |file| self.leases(file))?;
         file.bucket(b"members", |file| write_members(&members, file))?;
         file.bucket(b"members_removed", |file| write_removed(&members, file))?;
@@ -176,7 +178,7 @@ impl Rows<'_> {
         let is_named = |format: &u32| match recipient {
             Recipient::StockMember => false,
             // A file has no raft log and no split rows, so earlier releases can restore it.
-            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT | SPLIT_FORMAT),
+            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT..=GRANTS_FORMAT),
             Recipient::Member => *format != FIRST_FORMAT,
         };
         let Some(format) = format.filter(is_named) else { return Ok(()) };
@@ -210,10 +212,35 @@ impl Rows<'_> {
         rows.iter().try_for_each(|(name, row)| file.put(name, row))
     }
 
-    fn revisions(self, file: &mut impl Buckets) -> io::Result<()> {
+    /// Returns the last version of each key that the revision of the last compaction has put.
+    fn last_versions_at_compaction(self) -> BTreeMap<Vec<u8>, Version> {
+        let mut last = BTreeMap::new();
+        let Some(compacted) = self.number(META, meta::SCHEDULED) else { return last };
+        let (from, end) = (revision_start(compacted), revision_start(compacted + 1));
+        self.0.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
+            let (version, Stored { body, .. }) = Stored::of(key, row);
+            if !version.deleted || last.contains_key(body.key) {
+                last.insert(body.key.to_vec(), version);
+            }
+            ControlFlow::Continue(())
+        });
+        last
+    }
+
+    fn revisions(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
+        // A stock member gets one row of a key at the compaction. A second one could change its
+        // HashKV, or make it purge the live row (etcd-io/etcd#22376).
+        let last = match recipient {
+            Recipient::StockMember => self.last_versions_at_compaction(),
+            Recipient::Any | Recipient::Member => BTreeMap::new(),
+        };
         let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
         let mut put = |key: &[u8], row: &[u8]| {
             let (version, stored) = Stored::of(key, row);
+            if last.get(stored.body.key).is_some_and(|it| it.main == version.main && version < *it)
+            {
+                return ControlFlow::Continue(());
+            }
             let ((key, len), whole_len) = (revision_key(version), stored.whole_len());
             zeros.resize(whole_len.max(zeros.len()), 0);
             outcome = file.put(&key[..len], if is_measuring { &zeros[..whole_len] } else { row });

@@ -20,6 +20,7 @@ use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::gate::Gate;
 use crate::store::lease::Leases;
 use crate::store::permissions::is_valid;
+use crate::store::schema::MIGRATED_FORMAT;
 use crate::store::work::Work;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -111,7 +112,9 @@ impl<R: Read + Seek> Review<R> {
         match request {
             Request::Alarm(alarm) => drop(self.alarms.carry_out(&alarm, &mut Batch::default())),
             Request::Accounts(log::Accounts { change: Some(change) }) if is_admitted => {
-                self.accounts.change(change, LogIndex(0), &mut Work::default()).ok();
+                self.accounts
+                    .change(change, LogIndex(0), MIGRATED_FORMAT, &mut Work::default())
+                    .ok();
             }
             _ => {}
         }

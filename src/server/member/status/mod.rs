@@ -25,6 +25,7 @@ mod histogram;
 mod observer;
 mod others;
 mod own;
+mod permissions;
 mod samples;
 mod serve;
 mod space;

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::checks;
 use super::facts::{Alarm, DiskSpace, Health, NodeFacts, Role};
 use super::observer::{Additions, Observer};
 use super::survey::{EXPIRES_SOON_SECONDS, Notes};
+use super::{checks, permissions};
 use crate::member::monitor::alarm_name;
 use kat_core::engine::Space;
 use kat_proto::etcdserverpb::AlarmMember;
@@ -71,6 +71,7 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     }
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
     observer.space.describe(observer.replica.reader(), &mut facts, &mut notes);
+    permissions::note_duplicates(observer.replica.reader(), &mut notes);
     notes.fact("started", &observer.started);
     if observer.api.is_at_connection_limit() {
         let text = format!("{} accepts no more connections of clients", notes.name());

@@ -91,7 +91,7 @@ impl Services {
         let budget = Budget::new(kat_core::budget::scaled(options.answers_bytes_max));
         let unsent = Arc::<Total>::default();
         let pool = unsent.pool.clone();
-        let (audience, plaintext_url, slow_lines) = Default::default();
+        let (audience, plaintext_url, contenders, slow_lines) = Default::default();
         let member = Arc::new(Member {
             replica,
             peers,
@@ -101,6 +101,7 @@ impl Services {
             pool,
             audience,
             plaintext_url,
+            contenders,
             slow_lines,
         });
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);

@@ -5,6 +5,7 @@
 //! (`password_queue.rs`). Requests that only read are served from the store.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,14 +21,18 @@ use crate::api::services::known_passwords::KnownPasswords;
 use crate::api::services::password_queue::PasswordQueue;
 use crate::api::status::{self, Refusal};
 use crate::api::tokens::jwt::{self, TokenContent};
-use kat_core::replica::Unavailable;
-use kat_core::store::{self, AccountChange as Change, Caller, Reply};
+use kat_core::store::{self, AccountChange as Change, GRANTS_FORMAT, Reply};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::auth_server::Auth;
 use kat_proto::kat::log;
 
 /// The longest password that bcrypt hashes. It compares only so many bytes of longer ones.
 pub const PASSWORD_BYTES_MAX: usize = 72;
+
+/// The query that makes the raft leader raise the storage format, if all members know a newer one.
+pub const FORMAT_QUERY: &str = "format";
+/// The timeout of that query.
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The length of the random prefix of a token.
 const PREFIX_LETTERS: usize = 16;
@@ -58,6 +63,11 @@ impl AuthService {
         credentials: &Credentials,
         change: Change,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
+        // The applier checks the role, but not whether the token has been revoked.
+        self.member.may_administer_now(credentials).await?;
+        if let Change::RoleGrantPermission(grant) = &change {
+            self.prepare_grant(grant).await;
+        }
         let request = store::Request::Accounts(log::Accounts { change: Some(change) });
         match self.member.propose_as(credentials, request).await? {
             Reply::Accounts(revision) => Ok(Some(self.member.header(revision))),
@@ -65,21 +75,19 @@ impl AuthService {
         }
     }
 
-    /// Returns the caller, once this member has the newest accounts. etcd proposes such
-    /// reads to its log, so without a raft leader the error is that of a proposal.
-    async fn reader(&self, credentials: &Credentials) -> Result<Caller, Status> {
-        let replica = &self.member.replica;
-        replica.linearize().await.map_err(|why| match why {
-            Unavailable::TimedOut if replica.status().leader.is_none() => Unavailable::NotProposed,
-            why => why,
-        })?;
-        self.member.caller(credentials).await
-    }
-
-    /// Refuses callers that may not read the accounts.
-    async fn may_read_accounts(&self, credentials: &Credentials) -> Result<(), Status> {
-        let caller = self.reader(credentials).await?;
-        Ok(self.member.reader().may_administer(&caller)?)
+    /// Asks the leader to raise the storage format now, if the result of a grant depends on it. By
+    /// itself the leader takes seconds after a bootstrap, an upgrade or a migration.
+    async fn prepare_grant(&self, grant: &pb::AuthRoleGrantPermissionRequest) {
+        let Member { replica, peers, .. } = &*self.member;
+        let reader = replica.reader();
+        if GRANTS_FORMAT <= reader.format() || reader.is_compatible() {
+            return;
+        }
+        let (Some(given), Some(leader)) = (&grant.perm, replica.status().leader) else { return };
+        let held = reader.permissions_of(&grant.name).unwrap_or_default();
+        if held.iter().filter(|it| it.key == given.key).count() > 1 {
+            peers.query::<_, ()>(leader, FORMAT_QUERY, &(), FORMAT_TIMEOUT).await.ok();
+        }
     }
 
     /// Hashes the new password of a user, if the caller may set it. The permission is
@@ -94,7 +102,7 @@ impl AuthService {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(status::PASSWORD_TOO_LONG.into());
         }
-        let caller = self.reader(credentials).await?;
+        let caller = self.member.current_caller(credentials).await?;
         self.member.reader().may_administer(&caller)?;
         let cost = self.member.options.bcrypt_cost;
         let stored = self.member.reader().password_mark(user).unwrap_or_default();
@@ -222,7 +230,7 @@ serve! {
             &self,
             request: Request<pb::AuthStatusRequest>,
         ) -> ServiceResult<pb::AuthStatusResponse> {
-            self.reader(&Credentials::of(&request)).await?;
+            self.member.current_caller(&Credentials::of(&request)).await?;
             let reader = self.member.reader();
             Ok(Response::new(pb::AuthStatusResponse {
                 header: self.member.header_now(),
@@ -292,7 +300,7 @@ serve! {
             &self,
             request: Request<pb::AuthUserListRequest>,
         ) -> ServiceResult<pb::AuthUserListResponse> {
-            self.may_read_accounts(&Credentials::of(&request)).await?;
+            self.member.may_administer_now(&Credentials::of(&request)).await?;
             let header = self.member.header_now();
             let users = self.member.reader().users();
             Ok(Response::new(pb::AuthUserListResponse { header, users }))
@@ -302,7 +310,7 @@ serve! {
             &self,
             request: Request<pb::AuthRoleListRequest>,
         ) -> ServiceResult<pb::AuthRoleListResponse> {
-            self.may_read_accounts(&Credentials::of(&request)).await?;
+            self.member.may_administer_now(&Credentials::of(&request)).await?;
             let header = self.member.header_now();
             let roles = self.member.reader().roles();
             Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
@@ -312,7 +320,7 @@ serve! {
             &self,
             request: Request<pb::AuthUserGetRequest>,
         ) -> ServiceResult<pb::AuthUserGetResponse> {
-            let caller = self.reader(&Credentials::of(&request)).await?;
+            let caller = self.member.current_caller(&Credentials::of(&request)).await?;
             let name = request.into_inner().name;
             let reader = self.member.reader();
             // A user may read its own account.
@@ -328,7 +336,7 @@ serve! {
             &self,
             request: Request<pb::AuthRoleGetRequest>,
         ) -> ServiceResult<pb::AuthRoleGetResponse> {
-            let caller = self.reader(&Credentials::of(&request)).await?;
+            let caller = self.member.current_caller(&Credentials::of(&request)).await?;
             let role = request.into_inner().role;
             let reader = self.member.reader();
             let own = reader.roles_of(&caller.user).unwrap_or_default();

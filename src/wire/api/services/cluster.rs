@@ -2,7 +2,7 @@
 //!
 //! As in etcd, a change has no timeout of its own: it waits for as long as its client does.
 //! The store decides whether it is refused when the change is applied, after all earlier
-//! ones.
+//! ones. The quorum and the permissions are checked on arrival, and again when it is proposed.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,6 +14,7 @@ use crate::api::member::{Member, expect_reply};
 use crate::api::services::quorum::{Connection, Quorum};
 use crate::api::services::{leader, validate};
 use crate::api::status::{self, Refusal};
+use kat_core::replica::{Failure, Unavailable};
 use kat_core::store;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::cluster_server::Cluster;
@@ -37,25 +38,6 @@ impl ClusterService {
         ClusterService { member }
     }
 
-    /// Refuses a change that could lose quorum, unless the operator has switched this check
-    /// off.
-    fn check_quorum(
-        &self,
-        check: impl Fn(&Quorum<'_>) -> Result<(), Refusal>,
-    ) -> Result<(), Status> {
-        if !self.member.options.strict_reconfig {
-            return Ok(());
-        }
-        let members = self.member.reader().members();
-        let connection = |id| match self.member.peers.connected_since(MemberId(id)) {
-            _ if id == self.me() => Connection::Stable,
-            None => Connection::Down,
-            Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
-            Some(_) => Connection::Stable,
-        };
-        Ok(check(&Quorum::new(&members, &connection))?)
-    }
-
     fn me(&self) -> u64 {
         self.member.replica.identity().member.0
     }
@@ -65,10 +47,34 @@ impl ClusterService {
         credentials: &Credentials,
         request: store::Request,
     ) -> Result<Vec<pb::Member>, Status> {
-        let caller = self.member.caller(credentials).await?;
-        self.member.peers.prepare_change(&request).await?;
-        let reply = self.member.replica.change_members(&caller, request).await?;
-        Ok(expect_reply!(reply, Members))
+        let Member { replica, peers, .. } = &*self.member;
+        loop {
+            check_quorum(&self.member, &replica.reader().members(), &request)?;
+            // A member that lags may still take the caller for an administrator.
+            if let Err(why) = replica.linearize().await {
+                if why == Unavailable::Stopped {
+                    return Err(why.into());
+                }
+                tokio::time::sleep(leader::RETRY_AFTER).await;
+                continue;
+            }
+            let caller = self.member.caller(credentials).await?;
+            replica.reader().may_administer(&caller)?;
+            peers.prepare_change(&request).await?;
+            let (member, user, change) =
+                (Arc::downgrade(&self.member), caller.clone(), request.clone());
+            let check = move |members: &[pb::Member]| {
+                member.upgrade().is_some_and(|it| {
+                    it.reader().may_administer(&user).is_ok()
+                        && check_quorum(&it, members, &change).is_ok()
+                })
+            };
+            match replica.change_members_if(&caller, request.clone(), check).await {
+                // The check has failed, and the next round returns its reason.
+                Err(Failure::Unavailable(Unavailable::LeaderChanged)) => {}
+                outcome => return Ok(expect_reply!(outcome?, Members)),
+            }
+        }
     }
 
     fn header(&self) -> Option<pb::ResponseHeader> {
@@ -105,7 +111,6 @@ impl ClusterService {
         self.member.may_administer(credentials).await?;
         let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
         self.check_progress(id, &matched)?;
-        self.check_quorum(|quorum| quorum.may_promote(id))?;
         let promote = store::Request::MemberPromote(MemberPromote { member: id });
         self.change(credentials, promote).await.map(Some)
     }
@@ -136,7 +141,6 @@ impl Cluster for ClusterService {
         if !self.member.options.adds_members {
             return Err(status::NO_LINKS.into());
         }
-        self.check_quorum(|quorum| quorum.may_add(is_learner))?;
         // The time makes the ids of members with the same URLs different.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = MemberId::derived(&peer_ur_ls, &now.to_string());
@@ -155,7 +159,6 @@ impl Cluster for ClusterService {
         let credentials = Credentials::of(&request);
         let member = request.into_inner().id;
         self.member.may_administer(&credentials).await?;
-        self.check_quorum(|quorum| quorum.may_remove(member, self.me()))?;
         let remove = store::Request::MemberRemove(MemberRemove { member });
         let members = self.change(&credentials, remove).await?;
         Ok(Response::new(pb::MemberRemoveResponse { header: self.header(), members }))
@@ -209,6 +212,34 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let members = self.promote(&Credentials::of(&request), request.get_ref().id).await?;
         Ok(Response::new(pb::MemberPromoteResponse { header: self.header(), members }))
+    }
+}
+
+/// Refuses a change of these members that could lose quorum, unless the operator has switched this
+/// check off.
+fn check_quorum(
+    member: &Member,
+    members: &[pb::Member],
+    change: &store::Request,
+) -> Result<(), Refusal> {
+    if !member.options.strict_reconfig {
+        return Ok(());
+    }
+    let me = member.replica.identity().member.0;
+    let connection = |id| match member.peers.connected_since(MemberId(id)) {
+        _ if id == me => Connection::Stable,
+        None => Connection::Down,
+        Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
+        Some(_) => Connection::Stable,
+    };
+    let quorum = Quorum::new(members, &connection);
+    match change {
+        store::Request::MemberAdd(MemberAdd { member: Some(new), .. }) => {
+            quorum.may_add(new.is_learner)
+        }
+        store::Request::MemberRemove(remove) => quorum.may_remove(remove.member, me),
+        store::Request::MemberPromote(promote) => quorum.may_promote(promote.member),
+        _ => Ok(()),
     }
 }
 

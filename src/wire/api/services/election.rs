@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
@@ -13,10 +13,9 @@ use crate::api::load::subject::Subject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::metrics::calls::Call;
+use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
-use crate::api::services::queue::{Changes, Place, Queue, Waiting, client_error, is_deletion};
-use kat_proto::etcdserverpb::request_op::Request as Op;
-use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use crate::api::services::queue::{Changes, Queue, client_error, is_created_at, is_deletion};
 use kat_proto::mvccpb::{Event, KeyValue};
 use kat_proto::v3electionpb as pb;
 use kat_proto::v3electionpb::election_server::Election;
@@ -35,8 +34,8 @@ impl ElectionService {
         ElectionService { member, keys, call }
     }
 
-    fn queue(&self, credentials: Credentials, name: &[u8]) -> Arc<Queue> {
-        Arc::new(Queue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name))
+    fn queue(&self, credentials: Credentials, name: &[u8]) -> Queue {
+        Queue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name)
     }
 
     async fn campaign(
@@ -47,16 +46,11 @@ impl ElectionService {
         let pb::CampaignRequest { name, lease, value } = request;
         let queue = self.queue(credentials, &name);
         let lease = queue.lease(lease).await?;
-        let place = queue.enter(lease, value.clone()).await?;
-        let waiting = Waiting::at(&queue, &place);
-        if place.found.as_ref().is_some_and(|kv| kv.value != value) {
-            proclaim(&queue, &place.key, place.revision, lease, value).await?;
-        }
-        queue.wait_for_turn(&place).await?;
-        waiting.end();
-        let Place { key, revision: rev, header, .. } = place;
+        let won = Contender::contend(queue, lease, Some(value)).await?;
+        let won = won.ok_or_else(|| Status::unknown("election: session is expired"))?;
+        let KeyValue { key, create_revision: rev, .. } = won.kv;
         let leader = Some(pb::LeaderKey { name, key, rev, lease });
-        Ok(pb::CampaignResponse { header, leader })
+        Ok(pb::CampaignResponse { header: won.written, leader })
     }
 }
 
@@ -79,12 +73,14 @@ impl Election for ElectionService {
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
         let (credentials, request) = (Credentials::of(&request), request.into_inner());
-        let pb::LeaderKey { name, key, rev, lease } =
-            request.leader.ok_or_else(leader_is_missing)?;
-        let queue = self.queue(credentials, &name);
-        let lease = queue.lease(lease).await.map_err(client_error)?;
-        let header = proclaim(&queue, &key, rev, lease, request.value).await;
-        Ok(Response::new(pb::ProclaimResponse { header: header.map_err(client_error)? }))
+        let pb::LeaderKey { key, rev, .. } = request.leader.ok_or_else(leader_is_missing)?;
+        let not_leader = || Status::unknown("election: not leader");
+        // The key names its election, also if the client has left the name out.
+        let slash = key.iter().rposition(|byte| *byte == b'/').filter(|_| 0 < rev);
+        let queue = self.queue(credentials, &key[..slash.ok_or_else(not_leader)?]);
+        let done = queue.update_first(key, rev, request.value).await.map_err(client_error)?;
+        let response = Response::new(pb::ProclaimResponse { header: done.header });
+        done.succeeded.then_some(response).ok_or_else(not_leader)
     }
 
     async fn leader(
@@ -109,10 +105,8 @@ impl Election for ElectionService {
         let observer =
             Observer { queue, member: Arc::clone(&self.member), leader: LeaderState::Unknown };
         let call = Arc::clone(&self.call);
-        // As in etcd, an error ends the stream without a status.
-        let next = |observer: Observer| async { observer.next().await.ok().flatten() };
-        let leaders = stream::unfold(observer, next).inspect(move |_| call.sent.inc());
-        Ok(Response::new(Box::pin(leaders.map(Ok))))
+        let leaders = stream::try_unfold(observer, Observer::next).map_err(client_error);
+        Ok(Response::new(Box::pin(leaders.inspect_ok(move |_| call.sent.inc()))))
     }
 
     async fn resign(
@@ -121,28 +115,8 @@ impl Election for ElectionService {
     ) -> Result<Response<pb::ResignResponse>, Status> {
         let leader = request.get_ref().leader.as_ref().ok_or_else(leader_is_missing)?;
         let queue = self.queue(Credentials::of(&request), &leader.name);
-        let deletion = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
-        let done = queue.if_held(&leader.key, leader.rev, Op::RequestDeleteRange(deletion)).await;
+        let done = queue.delete_if(&leader.key, vec![is_created_at(&leader.key, leader.rev)]).await;
         Ok(Response::new(pb::ResignResponse { header: done.map_err(client_error)?.header }))
-    }
-}
-
-type Header = Option<kat_proto::etcdserverpb::ResponseHeader>;
-
-/// Sets the value of a leader, if it still leads.
-async fn proclaim(
-    queue: &Queue,
-    key: &Bytes,
-    revision: i64,
-    lease: i64,
-    value: Bytes,
-) -> Result<Header, Status> {
-    let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
-    let response = queue.if_held(key, revision, Op::RequestPut(put)).await?;
-    if response.succeeded {
-        Ok(response.header)
-    } else {
-        Err(Status::unknown("election: not leader"))
     }
 }
 
@@ -152,7 +126,7 @@ fn leader_is_missing() -> Status {
 
 /// Observes an election: each leader, and each change of its value.
 struct Observer {
-    queue: Arc<Queue>,
+    queue: Queue,
     member: Arc<Member>,
     leader: LeaderState,
 }

@@ -23,6 +23,7 @@ use crate::api::services::validate;
 use crate::api::status;
 use kat_core::store::{Caller, Cost, Estimate, Operation, RangeRows, Reader, Request};
 use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// The service `KV`.
@@ -139,8 +140,9 @@ impl KvService {
     pub(crate) async fn txn(
         &self,
         call: &mut KvCall<'_>,
-        request: pb::TxnRequest,
+        mut request: pb::TxnRequest,
     ) -> Result<pb::TxnResponse, Status> {
+        clear_negative_revisions(&mut request);
         let member = &*self.member;
         let (estimate, parts) = member.reader().estimate_txn(&request);
         let [success, failure] = parts.map(Subject::branch);
@@ -246,6 +248,18 @@ impl KvService {
         let (result, share) = long_read(self.member.reader(), call.share.take(), read).await?;
         call.share = share;
         Ok(result)
+    }
+}
+
+/// Replaces negative revisions by 0. Both mean the newest revision, but members of any release
+/// apply only 0 in that way.
+fn clear_negative_revisions(txn: &mut pb::TxnRequest) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Op::RequestRange(range)) => range.revision = range.revision.max(0),
+            Some(Op::RequestTxn(nested)) => clear_negative_revisions(nested),
+            _ => {}
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::api::client::Credentials;
 use crate::api::load::subject::Subject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{Encoding, with_share};
+use crate::api::memory::budget::{Encoding, Share, with_share};
 use crate::api::memory::chunks::encode;
 use crate::api::memory::unsent::{CountsAhead, Unsent};
 use crate::api::services::encoded::{self, Chunks, Encoded};
@@ -22,6 +22,7 @@ use kat_core::budget;
 use kat_core::store::{self, Caller, Operation, RangeStream, Reader};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_server::Kv;
+use kat_proto::etcdserverpb::range_request::SortTarget;
 
 /// Serves a call with the function of its method.
 macro_rules! serve {
@@ -78,7 +79,16 @@ impl Kv for KvService {
         let (is_compressed, request) = (encoded::is_compressed(&request), request.into_inner());
         validate::range_stream(&request)?;
         let (call, member) =
-            (&mut KvCall::new(&credentials, Encoding::Whole), Arc::clone(&self.member));
+            (&mut KvCall::new(&credentials, Encoding::Compressed), Arc::clone(&self.member));
+        if request.sort_target() != SortTarget::Key {
+            // A sort has the whole result in memory, so it is one message with a range's budget.
+            call.unsent = unsent.as_deref();
+            let (whole, _) = KvService::range(self, call, request).await?;
+            let encode = move |_: &Reader| encode_piece(&member, whole, is_compressed);
+            let (message, share) =
+                long_read(self.member.reader(), call.share.take(), encode).await?;
+            return Ok(encoded::respond(chunks_of(message?, share)));
+        }
         let caller =
             self.begin_read(call, Operation::Range(&request), !request.serializable).await?;
         member.replica.counters().ranges.inc();
@@ -96,7 +106,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        self.member.may_administer_now(&Credentials::of(&request)).await?;
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let request = store::Request::Compact(pb::CompactionRequest { revision, physical });
         let mut reply = expect_reply!(self.member.propose(request).await?, Compact);
@@ -137,22 +147,31 @@ impl StreamCall {
         };
         read_piece(share, move |share| {
             let Some(piece) = pieces.next_piece()? else { return Ok(None) };
-            let message = self.encode(piece)?;
-            let chunks = match share {
-                Some(share) => share.send(message).into_stream().boxed(),
-                None => stream::iter([Ok(message)]).boxed(),
-            };
-            Ok(Some((chunks, pieces)))
+            self.member.check_admission_is_current(&self.caller)?;
+            let message = encode_piece(&self.member, piece, self.is_compressed)?;
+            Ok(Some((chunks_of(message, share), pieces)))
         })
         .await
     }
+}
 
-    fn encode(&self, mut piece: pb::RangeResponse) -> Result<Bytes, Status> {
-        self.member.check_admission_is_current(&self.caller)?;
-        if piece.header.is_some() {
-            self.member.fill_header(&mut piece.header);
-        }
-        self.member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
-        encode(&pb::RangeStreamResponse { range_response: Some(piece) }, self.is_compressed)
+/// Encodes one message of a RangeStream.
+fn encode_piece(
+    member: &Member,
+    mut piece: pb::RangeResponse,
+    is_compressed: bool,
+) -> Result<Bytes, Status> {
+    if piece.header.is_some() {
+        member.fill_header(&mut piece.header);
+    }
+    member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
+    encode(&pb::RangeStreamResponse { range_response: Some(piece) }, is_compressed)
+}
+
+/// Returns the chunks of a message, which keep its share of the budget until they are sent.
+fn chunks_of(message: Bytes, share: Option<Share>) -> Chunks {
+    match share {
+        Some(share) => share.send(message).into_stream().boxed(),
+        None => stream::iter([Ok(message)]).boxed(),
     }
 }

@@ -12,18 +12,32 @@ use crate::api::member::Member;
 use crate::api::options::request_timeout;
 use crate::api::status;
 use kat_core::replica::{Failure, Meter, Remaining, Unavailable};
+use kat_core::store::{Caller, Denied};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
 /// The pause before a call is passed on again; etcd's number.
-const RETRY_AFTER: Duration = Duration::from_millis(50);
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Renews a lease, and returns its TTL; 0 if there is no such lease.
-pub(crate) async fn keep_alive(member: &Member, id: LeaseId) -> Result<i64, Status> {
-    let here = move || async move { unless_follower(member.replica.keep_alive(id).await) };
+/// Renews a lease, and returns its TTL; 0 if there is no such lease. With a caller, the leader
+/// first checks its permissions.
+pub(crate) async fn keep_alive(
+    member: &Member,
+    id: LeaseId,
+    caller: Option<&Caller>,
+) -> Result<i64, Status> {
+    let renew = move || async move {
+        if let Some(caller) = caller
+            && !member.replica.may_renew(caller, id).await?
+        {
+            return Err(Failure::Rejected(Denied::PermissionDenied.into()));
+        }
+        member.replica.keep_alive(id).await
+    };
+    let here = move || async move { unless_follower(renew().await) };
     let there = move |leader| {
         while_leading(member, leader, async move {
-            let ttl = member.peers.renew_lease(leader, id).await?;
+            let ttl = member.peers.renew_lease_as(leader, id, caller).await?;
             if ttl == 0 {
                 member.replica.lease_ended(id).await;
             }

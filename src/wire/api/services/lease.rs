@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
@@ -20,7 +20,7 @@ use crate::api::metrics::calls::Call;
 use crate::api::services::leader;
 use crate::api::services::long_read::long_read;
 use crate::api::status;
-use kat_core::store::{self, Access, Reader, Rejection, Weight};
+use kat_core::store::{self, Access, Caller, Reader, Rejection, Weight};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::lease_server::Lease;
 use kat_proto::ids::LeaseId;
@@ -48,17 +48,28 @@ impl LeaseService {
     /// reads them itself: the raft leader is needed by all.
     async fn keys(
         &self,
+        credentials: &Credentials,
         id: LeaseId,
         unsent: Option<&Unsent>,
     ) -> Result<(Option<Vec<Bytes>>, Option<Share>), Status> {
         self.member.replica.linearize().await?;
+        let caller = may_use(&self.member, credentials, id, Access::Read).await?;
         let reader = self.member.reader();
         // The list shares the keys of the store; its encoding and compression copy them.
         let Weight { keys, bytes, .. } = reader.weigh_lease(id);
         let share = self.member.reserve(LEASE_BYTES * keys + 3 * bytes, unsent).await?;
         unsent::wait_unless_reserved(unsent, &share).await;
-        let (lease, share) = long_read(reader, share, move |reader| reader.lease(id)).await?;
-        Ok((lease.map(|lease| lease.keys), share))
+        let list = move |reader: &Reader| {
+            let keys = reader.lease(id).map(|lease| lease.keys);
+            // Keys may have been attached, or permissions revoked, during the wait.
+            if reader.may_administer(&caller).is_err() {
+                let may_read = |key| reader.may_read(&caller, key, &Bytes::new());
+                keys.iter().flatten().try_for_each(may_read)?;
+            }
+            Ok::<_, Rejection>(keys)
+        };
+        let (keys, share) = long_read(reader, share, list).await?;
+        Ok((keys?, share))
     }
 }
 
@@ -132,27 +143,16 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let auth_revision = self.member.reader().auth_revision();
-        if keys {
-            may_use(&self.member, &credentials, LeaseId(id), Access::Read).await?;
-        } else {
-            self.member.identified(&credentials).await?;
-        }
+        self.member.identified(&credentials).await?;
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
         let mut share = None;
         if keys && let Some(response) = found.take() {
-            let (list, reserved) = self.keys(LeaseId(id), unsent.as_deref()).await?;
+            let (list, reserved) = self.keys(&credentials, LeaseId(id), unsent.as_deref()).await?;
             found = list.map(|keys| pb::LeaseTimeToLiveResponse { keys, ..response });
             share = reserved;
         }
         let missing = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         let mut response = found.unwrap_or(missing);
-        // Refuses the response only if the accounts have changed during this call, however
-        // old the token is.
-        let reader = self.member.reader();
-        if keys && reader.is_auth_on() && reader.auth_revision() != auth_revision {
-            return Err(status::AUTH_OLD_REVISION.into());
-        }
         response.header = self.member.header_now();
         Ok(with_share(response, share))
     }
@@ -161,6 +161,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        self.member.replica.linearize().await?;
         let caller = self.member.identified(&Credentials::of(&request)).await?;
         let replica = self.member.replica.clone();
         let bytes = replica.lease_count().saturating_mul(LEASE_BYTES);
@@ -203,26 +204,49 @@ async fn renew(
     let began = Instant::now();
     // Read before the renewal, because the lease certainly existed at this revision.
     let header = member.header_now();
-    may_use(member, credentials, LeaseId(id), Access::Write).await?;
-    let ttl = leader::keep_alive(member, LeaseId(id)).await?;
+    let ttl = renew_if_permitted(member, credentials, LeaseId(id)).await?;
     let response = pb::LeaseKeepAliveResponse { header, id, ttl };
     let request = pb::LeaseKeepAliveRequest { id };
     tally.count_exchange(began, request.encoded_len(), response.encoded_len());
     Ok(response)
 }
 
-/// Refuses callers that may not use all keys of the lease.
+/// Renews a lease, and returns its TTL. This member may lag, so the leader repeats the permission
+/// check. Only a denial waits for this member to catch up: that wait could cost a client its lease.
+async fn renew_if_permitted(
+    member: &Member,
+    credentials: &Credentials,
+    id: LeaseId,
+) -> Result<i64, Status> {
+    let reader = member.reader();
+    let auth_revision = if reader.is_auth_on() { reader.auth_revision() } else { 0 };
+    let renewed = match may_use(member, credentials, id, Access::Write).await {
+        Ok(caller) => {
+            let caller = (!caller.is_agent).then_some(Caller { auth_revision, ..caller });
+            leader::keep_alive(member, id, caller.as_ref()).await
+        }
+        Err(denial) => Err(denial),
+    };
+    if !renewed.as_ref().is_err_and(|why| why.code() == Code::PermissionDenied) {
+        return renewed;
+    }
+    member.replica.linearize().await?;
+    may_use(member, credentials, id, Access::Write).await?;
+    leader::keep_alive(member, id, None).await
+}
+
+/// Returns the caller, unless it may not use all keys that the lease has on this member.
 async fn may_use(
     member: &Member,
     credentials: &Credentials,
     id: LeaseId,
     access: Access,
-) -> Result<(), Status> {
-    if !member.reader().is_auth_on() {
-        return Ok(());
-    }
+) -> Result<Caller, Status> {
     let caller = member.identified(credentials).await?;
-    Ok(member.reader().may_use(&caller, id, access)?)
+    if member.reader().is_auth_on() {
+        member.reader().may_use(&caller, id, access)?;
+    }
+    Ok(caller)
 }
 
 /// A random id for a lease: a positive number.

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
@@ -11,9 +10,10 @@ use crate::api::load::subject::Subject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::memory::budget::Encoding;
+use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::queue::{Queue, Waiting, client_error};
+use crate::api::services::queue::{Queue, client_error};
 use kat_proto::etcdserverpb::DeleteRangeRequest;
 use kat_proto::v3lockpb as pb;
 use kat_proto::v3lockpb::lock_server::Lock;
@@ -37,21 +37,11 @@ impl LockService {
         lease: i64,
     ) -> Result<pb::LockResponse, Status> {
         let member = Arc::clone(&self.member);
-        let queue = Arc::new(Queue::new(member, Arc::clone(&self.keys), credentials, name));
+        let queue = Queue::new(member, Arc::clone(&self.keys), credentials, name);
         let lease = queue.lease(lease).await?;
-        let place = queue.enter(lease, Bytes::new()).await?;
-        let waiting = Waiting::at(&queue, &place);
-        if !queue.wait_for_turn(&place).await? {
-            waiting.end();
-            return Ok(pb::LockResponse { header: place.header, key: place.key });
-        }
-        // The lease may have expired while the client waited.
-        let own = queue.get(place.key.clone()).await?;
-        waiting.end();
-        if own.kvs.is_empty() {
-            return Err(Status::unknown("mutex: session is expired"));
-        }
-        Ok(pb::LockResponse { header: own.header, key: place.key })
+        let won = Contender::contend(queue, lease, None).await?;
+        let won = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        Ok(pb::LockResponse { header: won.confirmed, key: won.kv.key })
     }
 }
 

@@ -74,10 +74,24 @@ impl Maintenance for MaintenanceService {
         if request.action == AlarmAction::Get as i32 {
             self.member.identified(&credentials).await?;
         } else {
-            self.member.may_administer(&credentials).await?;
+            self.member.may_administer_now(&credentials).await?;
         }
-        let request = store::Request::Alarm(request);
-        let mut reply = expect_reply!(self.member.propose_as(&credentials, request).await?, Alarm);
+        let propose = async |request| {
+            let reply =
+                self.member.propose_as(&credentials, store::Request::Alarm(request)).await?;
+            Ok::<_, Status>(expect_reply!(reply, Alarm))
+        };
+        let mut reply = propose(request).await?;
+        if request.action == AlarmAction::Deactivate as i32 && request.member_id == 0 {
+            // Member 0 covers all members. In the log it names only itself, as in etcd.
+            for pb::AlarmMember { member_id, alarm } in self.member.reader().alarms() {
+                if alarm == request.alarm {
+                    reply
+                        .alarms
+                        .extend(propose(pb::AlarmRequest { member_id, ..request }).await?.alarms);
+                }
+            }
+        }
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -170,10 +184,13 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
-        let replica = self.member.replica.clone();
+        let credentials = Credentials::of(&request);
+        self.member.may_administer(&credentials).await?;
+        let member = Arc::clone(&self.member);
         let timer = || self.member.metrics.snapshots.start_timer();
-        let pieces = self.snapshots.begin(replica, self.storage_version(), timer).await?;
+        let pieces = self.snapshots.begin(member, self.storage_version(), timer).await?;
+        // The caller may have lost its role while it waited for a place.
+        self.member.may_administer(&credentials).await?;
         let call = Arc::clone(&self.snapshot);
         Ok(Response::new(pieces.inspect_ok(move |_| call.sent.inc()).boxed()))
     }
@@ -205,7 +222,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        let credentials = Credentials::of(&request);
+        self.member.may_administer(&credentials).await?;
         if self.member.reader().is_compatible() {
             let text =
                 "kat: a downgrade is not supported until the migration from etcd is finished";
@@ -225,6 +243,8 @@ impl Maintenance for MaintenanceService {
             Err(_) => return Err(status::UNKNOWN_METHOD.into()),
         };
         if let Some(target) = target {
+            // This member has caught up since the first check.
+            self.member.may_administer(&credentials).await?;
             self.member.propose(store::Request::Downgrade(Downgrade { target })).await?;
         }
         let version = self.member.reader().cluster_version();

@@ -19,6 +19,7 @@ use crate::api::status;
 use kat_core::replica::WatchStream;
 use kat_core::store;
 use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
@@ -29,24 +30,40 @@ use kat_proto::mvccpb::{Event, KeyValue};
 const LEASE_TTL: i64 = 60;
 
 /// The queue of one lock or election.
+#[derive(Clone)]
 pub(crate) struct Queue {
-    member: Arc<Member>,
+    pub(super) member: Arc<Member>,
     keys: Arc<KvService>,
     credentials: Credentials,
     prefix: Bytes,
 }
 
-/// A place in a queue.
-#[derive(Clone, Debug)]
-pub(crate) struct Place {
-    /// The key.
-    pub(crate) key: Bytes,
-    /// The revision of its creation.
-    pub(crate) revision: i64,
-    /// The key's content, if it existed before.
-    pub(crate) found: Option<KeyValue>,
-    /// The header of the response to its creation.
-    pub(crate) header: Option<pb::ResponseHeader>,
+/// The position of a key in its queue, at one revision. The keys have no values.
+#[derive(Clone, Default)]
+pub(super) struct Position {
+    /// The key, if it exists.
+    pub(super) own: Option<KeyValue>,
+    /// An older key, if there is one.
+    pub(super) ahead: Option<KeyValue>,
+    pub(super) header: Option<pb::ResponseHeader>,
+}
+
+impl Position {
+    /// Reads the responses to [`Queue::locate`].
+    fn of(txn: pb::TxnResponse) -> Position {
+        let mut found = txn.responses.into_iter().filter_map(|op| match op.response {
+            Some(Reply::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+            _ => None,
+        });
+        let own = Position { own: found.next().flatten(), ahead: None, header: txn.header };
+        let ahead = found.next().flatten().filter(|kv| kv.create_revision < own.created());
+        Position { ahead, ..own }
+    }
+
+    /// The creation revision of the key; 0 if it does not exist.
+    pub(super) fn created(&self) -> i64 {
+        self.own.as_ref().map_or(0, |kv| kv.create_revision)
+    }
 }
 
 impl Queue {
@@ -73,45 +90,57 @@ impl Queue {
         Ok(expect_reply!(reply, LeaseGrant).id)
     }
 
-    /// Creates a key at the end of the queue, or finds the one that the lease has already.
-    pub(crate) async fn enter(&self, lease: i64, value: Bytes) -> Result<Place, Status> {
+    /// Returns the same queue without the limits of the caller's permissions.
+    pub(super) fn into_privileged(self) -> Queue {
+        Queue { credentials: Credentials::Agent, ..self }
+    }
+
+    /// The key of a lease.
+    pub(super) fn key_of(&self, lease: i64) -> Bytes {
         let sign = if lease < 0 { "-" } else { "" };
         let own = format!("{sign}{:x}", lease.unsigned_abs());
-        let key = Bytes::from([&self.prefix[..], own.as_bytes()].concat());
-        let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let request = pb::TxnRequest {
-            compare: vec![is_created_at(&key, 0)],
-            success: vec![op(Op::RequestPut(put))],
-            failure: vec![op(Op::RequestRange(get))],
-        };
+        [&self.prefix[..], own.as_bytes()].concat().into()
+    }
+
+    /// Writes a key if it has this creation revision. Returns whether it did, and the position.
+    pub(super) async fn write(
+        self,
+        put: pb::PutRequest,
+        created: i64,
+    ) -> Result<(bool, Position), Status> {
+        let compare = vec![is_created_at(&put.key, created)];
+        let failure = self.locate(&put.key, SortOrder::Ascend, 0);
+        let success = [&[op(Op::RequestPut(put))], &failure[..]].concat();
+        let request = pb::TxnRequest { compare, success, failure };
         let response = self.keys.txn(&mut self.call(), request).await?;
-        let found = response.responses.into_iter().find_map(|op| match op.response {
-            Some(Reply::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        });
-        let header = response.header;
-        let now = header.map_or(0, |header| header.revision);
-        let revision = found.as_ref().map_or(now, |kv| kv.create_revision);
-        Ok(Place { key, revision, found, header })
+        Ok((response.succeeded, Position::of(response)))
+    }
+
+    /// Reads the position of a key.
+    pub(super) async fn position(&self, key: &Bytes) -> Result<Position, Status> {
+        self.txn(Vec::new(), self.locate(key, SortOrder::Ascend, 0)).await.map(Position::of)
     }
 
     /// The oldest key, and the revision at which it was read.
     pub(crate) async fn first(&self) -> Result<pb::RangeResponse, Status> {
-        self.read_one(SortOrder::Ascend, 0).await
+        Ok(self.keys.range(&mut self.call(), self.one_key(SortOrder::Ascend, 0)).await?.0)
     }
 
-    /// Returns when no key is older; the result is whether there was one before.
-    pub(crate) async fn wait_for_turn(&self, place: &Place) -> Result<bool, Status> {
-        let mut has_waited = false;
+    /// Waits until no key is older than the one with this creation revision. It also returns if
+    /// that key is gone when its predecessor leaves; `ahead` then means nothing.
+    pub(super) async fn wait_for_turn(
+        &self,
+        key: &Bytes,
+        created: i64,
+    ) -> Result<Position, Status> {
         loop {
-            let ahead = self.read_one(SortOrder::Descend, place.revision - 1).await?;
-            // A copy, so that the value is freed during the wait.
-            let key = ahead.kvs.into_iter().next().map(|kv| Bytes::copy_from_slice(&kv.key));
-            let Some(key) = key else { return Ok(has_waited) };
-            has_waited = true;
-            let revision = ahead.header.map_or(0, |header| header.revision);
-            let mut changes = self.watch(key, Bytes::new(), revision).await?;
+            let reads = self.locate(key, SortOrder::Descend, created - 1);
+            let now = Position::of(self.txn(Vec::new(), reads).await?);
+            let Some(ahead) = now.ahead.as_ref().filter(|_| now.created() == created) else {
+                return Ok(now);
+            };
+            let revision = now.header.map_or(0, |header| header.revision);
+            let mut changes = self.watch(ahead.key.clone(), Bytes::new(), revision + 1).await?;
             // If the watcher is cancelled, the queue is read again too.
             while let Some(events) = changes.next().await? {
                 if events.iter().any(is_deletion) {
@@ -121,22 +150,32 @@ impl Queue {
         }
     }
 
-    /// Reads a key.
-    pub(crate) async fn get(&self, key: Bytes) -> Result<pb::RangeResponse, Status> {
-        self.range(pb::RangeRequest { key, ..Default::default() }).await
-    }
-
-    /// Changes a key if it was created at this revision.
-    pub(crate) async fn if_held(
+    /// Deletes a key if the compares hold.
+    pub(super) async fn delete_if(
         &self,
         key: &Bytes,
-        revision: i64,
-        then: Op,
+        compares: Vec<pb::Compare>,
     ) -> Result<pb::TxnResponse, Status> {
-        let compare = vec![is_created_at(key, revision)];
-        let success = vec![op(then)];
-        let request = pb::TxnRequest { compare, success, failure: Vec::new() };
-        self.keys.txn(&mut self.call(), request).await
+        let deletion = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
+        self.txn(compares, vec![op(Op::RequestDeleteRange(deletion))]).await
+    }
+
+    /// Sets the value of a key if it has this creation revision, and is first in the queue. The key
+    /// keeps its lease.
+    pub(super) async fn update_first(
+        &self,
+        key: Bytes,
+        created: i64,
+        value: Bytes,
+    ) -> Result<pb::TxnResponse, Status> {
+        let is_oldest = pb::Compare {
+            result: CompareResult::Greater.into(),
+            range_end: self.end(),
+            ..is_created_at(&self.prefix, created - 1)
+        };
+        let compares = vec![is_created_at(&key, created), is_oldest];
+        let put = pb::PutRequest { key, value, ignore_lease: true, ..Default::default() };
+        self.txn(compares, vec![op(Op::RequestPut(put))]).await
     }
 
     /// Watches keys from a revision on, with the caller's permissions.
@@ -160,12 +199,21 @@ impl Queue {
         self.watch(self.prefix.clone(), self.end(), from).await
     }
 
-    async fn read_one(
+    /// The reads of a [`Position`]: the key itself, and [`Queue::one_key`].
+    fn locate(
         &self,
+        key: &Bytes,
         order: SortOrder,
         max_create_revision: i64,
-    ) -> Result<pb::RangeResponse, Status> {
-        let request = pb::RangeRequest {
+    ) -> Vec<pb::RequestOp> {
+        let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let read = |range| op(Op::RequestRange(pb::RangeRequest { keys_only: true, ..range }));
+        vec![read(own), read(self.one_key(order, max_create_revision))]
+    }
+
+    /// The request for the oldest or the newest key, up to a creation revision.
+    fn one_key(&self, order: SortOrder, max_create_revision: i64) -> pb::RangeRequest {
+        pb::RangeRequest {
             key: self.prefix.clone(),
             range_end: self.end(),
             limit: 1,
@@ -173,12 +221,16 @@ impl Queue {
             sort_target: SortTarget::Create as i32,
             max_create_revision,
             ..Default::default()
-        };
-        self.range(request).await
+        }
     }
 
-    async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
-        Ok(self.keys.range(&mut self.call(), request).await?.0)
+    async fn txn(
+        &self,
+        compare: Vec<pb::Compare>,
+        success: Vec<pb::RequestOp>,
+    ) -> Result<pb::TxnResponse, Status> {
+        let request = pb::TxnRequest { compare, success, failure: Vec::new() };
+        self.keys.txn(&mut self.call(), request).await
     }
 
     fn call(&self) -> KvCall<'_> {
@@ -234,14 +286,20 @@ fn op(request: Op) -> pb::RequestOp {
 
 /// A compare that holds if the key was created at this revision; at 0, if it does not
 /// exist.
-fn is_created_at(key: &Bytes, revision: i64) -> pb::Compare {
+pub(super) fn is_created_at(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
-        result: pb::compare::CompareResult::Equal as i32,
-        target: pb::compare::CompareTarget::Create as i32,
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
         key: key.clone(),
         range_end: Bytes::new(),
-        target_union: Some(pb::compare::TargetUnion::CreateRevision(revision)),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
     }
+}
+
+/// A compare that holds if the last write of the key has this revision.
+pub(super) fn is_modified_at(key: &Bytes, revision: i64) -> pb::Compare {
+    let target_union = Some(TargetUnion::ModRevision(revision));
+    pb::Compare { target: CompareTarget::Mod.into(), target_union, ..is_created_at(key, 0) }
 }
 
 /// Converts an error to what etcd's clients get. In etcd, these services are clients of the
@@ -250,37 +308,5 @@ pub(crate) fn client_error(status: Status) -> Status {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => status,
         _ => Status::unknown(status.message()),
-    }
-}
-
-/// Deletes the key of a client that disconnects while it waits.
-pub(crate) struct Waiting {
-    queue: Option<(Arc<Queue>, Place)>,
-}
-
-impl Waiting {
-    /// Begins to wait.
-    pub(crate) fn at(queue: &Arc<Queue>, place: &Place) -> Waiting {
-        Waiting { queue: Some((Arc::clone(queue), place.clone())) }
-    }
-
-    /// The client need not wait any more, and keeps its key.
-    pub(crate) fn end(mut self) {
-        self.queue = None;
-    }
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        let Some((queue, place)) = self.queue.take() else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(async move {
-            let deletion = pb::DeleteRangeRequest { key: place.key.clone(), ..Default::default() };
-            let deletion = Op::RequestDeleteRange(deletion);
-            if let Err(error) = queue.if_held(&place.key, place.revision, deletion).await {
-                // The key is deleted when its lease expires.
-                tracing::debug!(%error, "cannot delete the key of a disconnected client");
-            }
-        });
     }
 }

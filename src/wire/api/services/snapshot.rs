@@ -19,12 +19,13 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::api::member::Member;
 use crate::api::memory::turns::Turns;
 use crate::api::status;
 use crate::net::chunked::Chunked;
 use kat_core::budget;
-use kat_core::replica::{Meter, Replica};
-use kat_proto::etcdserverpb::SnapshotResponse;
+use kat_core::replica::Meter;
+use kat_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
 /// The size of a piece, as in etcd.
 const PIECE_BYTES: usize = 32 << 10;
@@ -75,7 +76,7 @@ impl Snapshots {
     /// result of `hold` is dropped when the snapshot ends.
     pub(crate) async fn begin<H: Send + 'static>(
         &self,
-        replica: Replica,
+        member: Arc<Member>,
         version: String,
         hold: impl FnOnce() -> H,
     ) -> Result<Pieces, Status> {
@@ -88,7 +89,7 @@ impl Snapshots {
         self.running.lock().push(Arc::downgrade(&queue));
         let (held, meter) = (hold(), Meter::current());
         tokio::task::spawn_blocking(move || {
-            meter.run(|| send(&replica, version, &out));
+            meter.run(|| send(&member, version, &out));
             drop((held, room));
         });
         Ok(Pieces(queue))
@@ -133,9 +134,12 @@ impl Stream for Pieces {
     }
 }
 
-fn send(replica: &Replica, version: String, out: &mpsc::Sender<Result<SnapshotResponse, Status>>) {
+fn send(member: &Member, version: String, out: &mpsc::Sender<Result<SnapshotResponse, Status>>) {
     let mut splitter = Splitter { out: out.clone(), version, hash: Sha256::new() };
-    let written = replica.read_whole(|it| it.snapshot(|bytes| splitter.begin(bytes))?.flush());
+    let written = member.replica.read_whole(|it| {
+        it.snapshot_with_revision(|bytes, at| splitter.begin(bytes, Some(member.header(at))))?
+            .flush()
+    });
     if let Err(why) = written.flatten().and_then(|()| splitter.finish()) {
         tracing::debug!(%why, "a snapshot ended early");
         // The client gets the reason, unless it has disconnected.
@@ -151,24 +155,29 @@ struct Splitter {
 }
 
 impl Splitter {
-    /// Returns the writer for a file of so many bytes.
-    fn begin(&mut self, mut remaining: u64) -> impl Write {
+    /// Returns the writer for a file of so many bytes. The first chunk gets the header.
+    fn begin(&mut self, mut remaining: u64, mut header: Option<ResponseHeader>) -> impl Write {
         Chunked::new(PIECE_BYTES, move |piece| {
             self.hash.update(&piece);
             remaining -= piece.len() as u64;
-            self.send(piece, remaining)
+            self.send(header.take(), piece, remaining)
         })
     }
 
     /// Sends the hash, after that writer was flushed.
     fn finish(self) -> io::Result<()> {
-        self.send(Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
+        self.send(None, Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
     }
 
-    fn send(&self, blob: Bytes, remaining_bytes: u64) -> io::Result<()> {
+    fn send(
+        &self,
+        header: Option<ResponseHeader>,
+        blob: Bytes,
+        remaining_bytes: u64,
+    ) -> io::Result<()> {
         Meter::settle();
         let version = self.version.clone();
-        let piece = SnapshotResponse { header: None, remaining_bytes, blob, version };
+        let piece = SnapshotResponse { header, remaining_bytes, blob, version };
         self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -210,7 +219,7 @@ mod tests {
         let (out, mut pieces) = mpsc::channel(64);
         let file: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
         let mut splitter = Splitter { out, version: "3.7.0".into(), hash: Sha256::new() };
-        let mut writer = splitter.begin(bytes as u64);
+        let mut writer = splitter.begin(bytes as u64, None);
         for part in file.chunks(1000) {
             writer.write_all(part).unwrap();
         }
@@ -250,7 +259,7 @@ mod tests {
         let version = String::new();
         let remaining = 2 * PIECE_BYTES as u64;
         let mut splitter = Splitter { out, version, hash: Sha256::new() };
-        let outcome = splitter.begin(remaining).write_all(&[0; PIECE_BYTES + 1]);
+        let outcome = splitter.begin(remaining, None).write_all(&[0; PIECE_BYTES + 1]);
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

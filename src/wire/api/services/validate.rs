@@ -12,6 +12,7 @@ use crate::api::services::ranges::Ranges;
 use crate::api::status::{self, Refusal};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 
@@ -88,6 +89,10 @@ fn txn_fields(request: &pb::TxnRequest, ops_max: usize) -> Checked {
     let left = ops_max.checked_sub(longest).ok_or(status::TOO_MANY_OPS)?;
     for compare in &request.compare {
         has_key(&compare.key)?;
+        // In etcd such a compare can hold whatever the key is, so the guarded writes run.
+        if !CompareResult::is_valid(compare.result) || !CompareTarget::is_valid(compare.target) {
+            return Err(status::INVALID_COMPARE);
+        }
     }
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {

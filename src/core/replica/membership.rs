@@ -1,0 +1,100 @@
+//! The calls of [`Replica`] that change the membership. `changes.rs` queues the changes.
+
+use tokio::sync::oneshot;
+
+use super::changes::ChangeCheck;
+use super::failure::{Failure, Outcome, Unavailable};
+use super::inbox::{Input, Proposal};
+use super::replica::Replica;
+use crate::consensus::Change;
+use crate::store::{Caller, Rejection, Request};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+
+impl Replica {
+    /// Changes the membership, and waits for as long as the caller does.
+    ///
+    /// # Errors
+    /// A refusal of the store, too many callers that wait, a member that stops.
+    pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
+        self.change_members_if(caller, request, |_| true).await
+    }
+
+    /// Changes the membership only while the voters are those in `seen`, the member list on which
+    /// the caller has decided.
+    ///
+    /// # Errors
+    /// As for [`Replica::change_members_if`].
+    #[doc(hidden)]
+    pub async fn change_members_from(
+        &self,
+        caller: &Caller,
+        request: Request,
+        seen: &[Member],
+    ) -> Outcome {
+        let voters =
+            |all: &[Member]| Vec::from_iter(all.iter().filter(|it| !it.is_learner).map(|it| it.id));
+        let seen = voters(seen);
+        self.change_members_if(caller, request, move |now| voters(now) == seen).await
+    }
+
+    /// Changes the membership only if `check` accepts the member list that the change applies to.
+    /// `check` must not block.
+    ///
+    /// # Errors
+    /// `LeaderChanged` if the check has failed and nothing was changed; `TimedOut` if it has failed
+    /// after an attempt that may still succeed. Otherwise as for [`Replica::change_members`].
+    #[doc(hidden)]
+    pub async fn change_members_if(
+        &self,
+        caller: &Caller,
+        request: Request,
+        check: impl Fn(&[Member]) -> bool + Send + Sync + 'static,
+    ) -> Outcome {
+        if self.reader().is_compatible() {
+            self.check_for_etcd(caller, &request).await?;
+        }
+        let outcome = self.submit_checked(caller, request, Some(ChangeCheck(Box::new(check))))?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+
+    /// Hands in a change of members: one is made at a time, for as long as its
+    /// caller waits.
+    ///
+    /// # Errors
+    /// No change of members, too many callers that wait, a member that stops.
+    pub fn submit_change(
+        &self,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        self.submit_checked(caller, request, None)
+    }
+
+    fn submit_checked(
+        &self,
+        caller: &Caller,
+        request: Request,
+        check: Option<ChangeCheck>,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        let shared = self.shared();
+        let change = match &request {
+            Request::MemberAdd(add) => {
+                let member = add.member.as_ref().ok_or(Rejection::Malformed)?;
+                let id = MemberId(member.id);
+                if member.is_learner { Change::Listen(id) } else { Change::Vote(id) }
+            }
+            Request::MemberPromote(promote) => Change::Vote(MemberId(promote.member)),
+            Request::MemberRemove(remove) => Change::Leave(MemberId(remove.member)),
+            Request::MemberUpdate(update) => Change::Update(MemberId(update.member)),
+            _ => return Err(Rejection::Malformed.into()),
+        };
+        let (answer, outcome) = oneshot::channel();
+        let count = shared.pending.register_untimed(answer)?;
+        let proposal = Proposal { check, ..shared.encode(count, caller, request)? };
+        // kat's own update is a normal entry.
+        let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
+        shared.inbox.push(Input::Change(change, proposal));
+        Ok(outcome)
+    }
+}

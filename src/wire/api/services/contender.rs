@@ -1,0 +1,178 @@
+//! [`Contender`]: one call of `Lock` or `Campaign`, from its first write to its clean-up.
+//!
+//! Calls with the same lease share one key, and a client that retries has several of them under
+//! way, on any members and in any order. A call that fails or is cancelled must delete the key, but
+//! not if another call has returned it. Two rules ensure that:
+//!
+//! 1. Each call writes the key. It succeeds only if it sees the key first in the queue, and its own
+//!    write as the last one. Otherwise it writes again.
+//! 2. A clean-up deletes the key in a txn that proves that no call has returned it: either an older
+//!    key still exists, or the call's own write is the last one, and that write created the key or
+//!    found it waiting.
+//!
+//! So a cancelled call leaves a key that it found first in the queue. A call that loses its key
+//! while its lease lives queues again.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tonic::{Code, Status};
+
+use crate::api::services::queue::{Position, Queue, is_created_at, is_modified_at};
+use crate::api::status;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::mvccpb::KeyValue;
+
+/// The attempts of a clean-up. After those, the key stays until its lease ends.
+const CLEAN_UPS_MAX: usize = 20;
+/// The pause after an attempt that has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// An open call. Dropping it before it has won starts its clean-up.
+pub(super) struct Contender {
+    /// `None` after the call has won.
+    state: Option<State>,
+}
+
+/// The result of a call whose key is first in the queue.
+pub(super) struct Victory {
+    /// The key, without its value.
+    pub(super) kv: KeyValue,
+    /// The header of the call's last write.
+    pub(super) written: Option<pb::ResponseHeader>,
+    /// The header of the response that showed the key first.
+    pub(super) confirmed: Option<pb::ResponseHeader>,
+}
+
+struct State {
+    queue: Queue,
+    key: Bytes,
+    /// The write in flight. The clean-up needs its result.
+    writing: Option<BoxFuture<'static, Result<(bool, Position), Status>>>,
+    /// The position of the key after the call's last write.
+    written: Position,
+    /// Whether a txn of the call has run, which shows that its client may write the key.
+    is_permitted: bool,
+    /// Whether a write has failed with an unknown outcome.
+    is_in_doubt: bool,
+}
+
+impl Contender {
+    /// Waits until the key of a lease is first in a queue. Returns `None` if the lease has ended
+    /// during the wait. Without a value, an existing key keeps its own.
+    pub(super) async fn contend(
+        queue: Queue,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<Option<Victory>, Status> {
+        let key = queue.key_of(lease);
+        queue.member.contenders.add(&key);
+        let (writing, written, is_permitted, is_in_doubt) = Default::default();
+        let mut call = Contender { state: None };
+        let state =
+            call.state.insert(State { queue, key, writing, written, is_permitted, is_in_doubt });
+        let victory = match state.await_turn(lease, value).await {
+            Err(why) if state.is_permitted && why.message() == status::LEASE_NOT_FOUND.text() => {
+                None
+            }
+            outcome => Some(outcome?),
+        };
+        call.end();
+        Ok(victory)
+    }
+
+    fn end(&mut self) -> Option<State> {
+        self.state.take().inspect(|state| state.queue.member.contenders.remove(&state.key))
+    }
+}
+
+impl Drop for Contender {
+    fn drop(&mut self) {
+        if let (Some(state), Ok(runtime)) = (self.end(), Handle::try_current()) {
+            runtime.spawn(state.clean_up());
+        }
+    }
+}
+
+impl State {
+    async fn await_turn(&mut self, lease: i64, value: Option<Bytes>) -> Result<Victory, Status> {
+        let mut now = Position::default();
+        loop {
+            let created = now.created();
+            let has_joined = created != 0 && created == self.written.created();
+            if has_joined && now.ahead.is_some() {
+                now = self.queue.wait_for_turn(&self.key, created).await?;
+                continue;
+            }
+            if let Some(kv) = now.own.filter(|kv| Some(kv) == self.written.own.as_ref()) {
+                return Ok(Victory { kv, written: self.written.header, confirmed: now.header });
+            }
+            // A second write of a call must not replace the value of a later call.
+            let value = value.clone().filter(|_| !has_joined);
+            let ignore_value = created != 0 && value.is_none();
+            let (key, value) = (self.key.clone(), value.unwrap_or_default());
+            let put = pb::PutRequest { key, value, lease, ignore_value, ..Default::default() };
+            self.writing = Some(Box::pin(self.queue.clone().write(put, created)));
+            now = self.finish_write().await?;
+        }
+    }
+
+    /// Waits for the write in flight, if there is one, and records its result.
+    async fn finish_write(&mut self) -> Result<Position, Status> {
+        let Some(writing) = &mut self.writing else { return Ok(Position::default()) };
+        let outcome = writing.await;
+        self.writing = None;
+        self.is_in_doubt = outcome.as_ref().is_err_and(|why| why.code() == Code::Unavailable);
+        let (is_written, position) = outcome?;
+        self.is_permitted = true;
+        if is_written {
+            self.written = position.clone();
+        }
+        Ok(position)
+    }
+
+    async fn clean_up(mut self) {
+        self.finish_write().await.ok();
+        let attempts = if self.is_permitted { CLEAN_UPS_MAX } else { self.is_in_doubt.into() };
+        if self.is_permitted {
+            // The client's token may have expired during the wait.
+            self.queue = self.queue.into_privileged();
+        }
+        for _ in 0..attempts {
+            match self.try_delete().await {
+                Ok(true) => return,
+                Ok(false) => {}
+                Err(why) if why.message() == status::STOPPED.text() => return,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot delete the key of a cancelled call");
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+
+    /// Deletes the key unless another call may need it. Returns false if the queue has changed.
+    async fn try_delete(&mut self) -> Result<bool, Status> {
+        let (queue, key, written) = (&self.queue, &self.key, &self.written);
+        if let Some(created) = written.own.as_ref().filter(|kv| kv.version == 1)
+            && queue
+                .delete_if(key, vec![is_modified_at(key, created.mod_revision)])
+                .await?
+                .succeeded
+        {
+            return Ok(true);
+        }
+        let now = queue.position(key).await?;
+        let Some(own) = &now.own else { return Ok(true) };
+        let mut proof = vec![is_modified_at(key, own.mod_revision)];
+        if now.own != written.own || written.ahead.is_none() {
+            let Some(ahead) = &now.ahead else { return Ok(true) };
+            proof.push(is_created_at(&ahead.key, ahead.create_revision));
+        }
+        let member = &queue.member;
+        Ok(member.contenders.is_needed(key, &member.peers).await
+            || queue.delete_if(key, proof).await?.succeeded)
+    }
+}
