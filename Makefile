@@ -29,10 +29,12 @@ LINKED := . '$(LIBRARIES)/env' &&
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release, 0.5.0. `make test-more` upgrades clusters from its program. With KAT_SLOW=1,
-# members also run beside 0.2.0, which has no scrub, repair or archive.
+# The last release, 0.5.0. `make test-more` upgrades clusters from its program, and from 0.4.0, whose
+# large values are converted. With KAT_SLOW=1, members also run beside 0.2.0, which has no scrub,
+# repair or archive.
 RELEASE := d1b538d
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
+KAT_0_4 := $(TARGET)/released/3e35c1e/kat-agent
 KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
 
 help:
@@ -131,17 +133,17 @@ test test-more: libraries
 		>'$(TARGET)/$@.json'
 	@$(CARGO_TEST) --no-run --quiet
 	@KAT_TIER=$@ KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)' \
-		bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
+		KAT_0_4='$(KAT_0_4)' bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
 
 # A tarball or a shallow clone lacks the releases, and their tests are skipped.
-test-more: clients buckets $(shell git cat-file -e $(RELEASE) 2>/dev/null && echo previous)
+test-more: clients buckets $(shell git cat-file -e 3e35c1e 2>/dev/null && echo previous)
 
 # The examples of the inner crates name the facade, which includes them. --doc would also compile
 # them in their own crates.
 doctests: libraries
 	$(CARGO_TEST) --doc -- src/lib.rs
 
-previous: $(PREVIOUS) $(if $(KAT_SLOW),$(KAT_0_2))
+previous: $(PREVIOUS) $(KAT_0_4) $(if $(KAT_SLOW),$(KAT_0_2))
 
 # Built from the history of this repository, with the compiled dependencies. `strip` keeps its
 # crates apart from the current ones.
@@ -186,7 +188,7 @@ chart:
 	@echo '==> checking the Helm chart'
 	@sh tests/chart/run.sh '$(TARGET)/helm'
 
-helm: libraries peers buckets previous
+helm: libraries peers buckets $(PREVIOUS)
 	$(BUILD_TESTED)
 	@KAT_PREVIOUS='$(PREVIOUS)' sh tests/helm/run.sh '$(TARGET)' '$(TESTED)' '$(PEERS)' '$(HELM)'
 

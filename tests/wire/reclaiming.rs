@@ -204,7 +204,7 @@ fn a_conversion_waits_for_space_and_fits_on_a_tight_disk() {
     let folder = Folder::new();
     let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 512) else { return };
     let data_dir = format!("--data-dir={}", disk.path("data").display());
-    let mut server = Server::builder(Program::Previous).flags(&[&data_dir]).start();
+    let mut server = Server::builder(Program::Kat04).flags(&[&data_dir]).start();
     let (endpoint, text) = (server.endpoint(), |number| noise(number, 1024).repeat(128));
     block_on(async {
         let mut client = connect(&endpoint).await;

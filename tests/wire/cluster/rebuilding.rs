@@ -349,7 +349,7 @@ fn members_of_release_0_2_count_for_the_majority_and_send_no_store() {
     if !runs_slow_test() {
         return;
     }
-    let mut cluster = start_as(Program::Previous);
+    let mut cluster = start_as(Program::Kat04);
     let ids = cluster.ids();
     cluster[2].start_again_as(Program::Kat02);
     cluster[..2].iter_mut().for_each(|member| member.start_again_as(Program::Kat));

@@ -320,7 +320,7 @@ fn members_of_release_0_2_are_compared_by_their_keys() {
     if !runs_slow_test() {
         return;
     }
-    let mut cluster = Cluster::start(Program::Previous, 3, &[]);
+    let mut cluster = Cluster::start(Program::Kat04, 3, &[]);
     for (at, program) in [(1, Program::Kat02), (0, Program::Kat), (2, Program::Kat)] {
         cluster[at].start_again_as(program);
     }

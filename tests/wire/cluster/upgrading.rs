@@ -40,9 +40,19 @@ fn await_equal_hashes(cluster: &Cluster) -> i64 {
 
 #[test]
 fn no_write_fails_while_members_get_another_version() {
-    let mut cluster = Cluster::start(Program::Previous, 3, &[]);
+    upgrade_under_writes(Program::Previous, &[]);
+}
+
+#[test]
+fn no_write_fails_while_members_convert_their_large_values() {
+    upgrade_under_writes(Program::Kat04, &["log_upgraded", "store_converted"]);
+}
+
+/// Upgrades from a release, with one roll-back. Each member must then log the events.
+fn upgrade_under_writes(old: Program, events: &[&str]) {
+    let mut cluster = Cluster::start(old, 3, &[]);
     let mut written = Vec::new();
-    let (new, old) = (Program::Kat, Program::Previous);
+    let new = Program::Kat;
     let steps = [(0, new), (1, new), (0, old), (2, new), (0, new)];
     for (step, (at, program)) in steps.into_iter().enumerate() {
         put_large(&cluster[at], 20 * step..20 * (step + 1));
@@ -62,6 +72,9 @@ fn no_write_fails_while_members_get_another_version() {
     written.extend(write_while(&[cluster[0].endpoint()], || {
         let is_raised = |it: &Server| it.whole_log().contains(&format!("\"format\":{FORMAT}"));
         until("the storage format is raised", || cluster.iter().any(is_raised).then_some(()));
+        for event in events {
+            until(event, || cluster.iter().all(|it| it.whole_log().contains(event)).then_some(()));
+        }
     }));
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
