@@ -6,6 +6,9 @@
 //! sizes on disk and ids that a server draws at random; cluster and member ids follow from
 //! the flags, so they must be equal.
 //!
+//! Where etcd is wrong, a comparison names an entry of the list in `differences/faults.rs`. It then
+//! sends etcd an equivalent request (`workarounds.rs`), masks a field, or avoids an input.
+//!
 //! Stock etcd has races that change an answer now and then. So after a difference it runs the
 //! script again, and all of kat's answers must equal those of one run. kat runs it only once.
 //!
@@ -37,7 +40,7 @@ macro_rules! comparison {
     };
 }
 
-mod accounts;
+pub(crate) mod accounts;
 mod accounts_edges;
 mod accounts_http;
 mod bytes;
@@ -55,12 +58,13 @@ mod members;
 mod random;
 mod ranges;
 mod recipes;
-mod requests;
+pub(crate) mod requests;
 mod snapshots;
 mod tokens;
 mod txns;
 mod watches;
-mod wire;
+pub(crate) mod wire;
+mod workarounds;
 mod writes;
 
 use std::cell::Cell;

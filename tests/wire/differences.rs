@@ -1,5 +1,11 @@
 //! Intended differences from stock etcd; `rows.md` gives the reasons.
+//!
+//! `faults.rs` lists the wrong answers of etcd, from which the comparisons take their exceptions.
 
+mod answers;
+pub(crate) mod faults;
+mod locks;
+mod mixed;
 pub(crate) mod rights;
 
 use std::time::Duration;
@@ -29,6 +35,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
 use super::server::Server;
+use faults::EtcdFault;
 
 const DEEP: usize = 60;
 /// How long a test waits for an answer that may not come.
@@ -87,7 +94,8 @@ fn keeping_the_value_of_a_deleted_key() {
         assert_eq!(value(&ours), "1");
         if !etcd.has_ended() {
             put(&etcd).expect("a put");
-            run(&etcd, both()).expect_err("etcd crashes");
+            let has_crashed = run(&etcd, both()).is_err() && put(&etcd).is_err();
+            EtcdFault::KeptValueCrashes.assert_in_etcd(&has_crashed, &true);
             etcd.end();
         }
     }
@@ -200,7 +208,8 @@ async fn asks_for_no_keys(channel: Channel) -> Result<usize, Code> {
 #[test]
 fn asking_for_no_keys() {
     let (etcd, ours) = (Server::etcd(), Server::kat());
-    assert_eq!(ask(&etcd, asks_for_no_keys), Err(Code::PermissionDenied));
+    let denied = Err(Code::PermissionDenied);
+    EtcdFault::EmptyRangeIsDenied.assert_in_etcd(&ask(&etcd, asks_for_no_keys), &denied);
     assert_eq!(ask(&ours, asks_for_no_keys), Ok(0));
 }
 

@@ -18,6 +18,7 @@ use super::requests::{
     txn, watch,
 };
 use super::wire::Wire;
+use crate::differences::faults::EtcdFault;
 
 pub(super) async fn add_user(wire: &mut Wire, name: &str, password: &str) {
     let (name, password) = (name.into(), password.into());
@@ -52,7 +53,7 @@ pub(super) async fn change_password(wire: &mut Wire, name: &str, password: &str)
     wire.user_change_password(request).await;
 }
 
-pub(super) async fn permit(
+pub(crate) async fn permit(
     wire: &mut Wire,
     role: &str,
     kind: Type,
@@ -250,10 +251,12 @@ async fn without_a_token(wire: &mut Wire) {
     wire.defragment(Default::default()).await;
     wire.hash_kv(Default::default()).await;
     wire.move_leader(Default::default()).await;
-    let mut elections = ElectionClient::new(wire.channel());
-    let seen = elections.observe(LeaderRequest { name: "a".into() }).await;
-    let seen = seen.expect("a stream").into_inner().message().await;
-    wire.write("observed", format!("{seen:?}"));
+    if !wire.avoids(EtcdFault::ObserveHidesError) {
+        let mut elections = ElectionClient::new(wire.channel());
+        let seen = elections.observe(LeaderRequest { name: "a".into() }).await;
+        let seen = seen.expect("a stream").into_inner().message().await;
+        wire.write("observed", format!("{seen:?}"));
+    }
     look_around(wire).await;
     look_at_user(wire, "root").await;
     look_at_user(wire, "").await;

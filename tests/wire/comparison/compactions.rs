@@ -3,9 +3,11 @@
 use kat::proto::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest};
 
 use super::requests::{
-    Operation, all, compact, create, delete, delete_range, get, put, txn, watch,
+    Operation, all, compact, create, delete, delete_range, delete_then_put, get, put,
+    put_then_delete, txn, watch,
 };
 use super::wire::Wire;
+use crate::differences::faults::EtcdFault;
 
 /// Writes keys, deletes them, and writes them again.
 async fn some_history(wire: &mut Wire) {
@@ -78,6 +80,28 @@ async fn hashing(wire: &mut Wire) {
     wire.hash_kv(HashKvRequest { revision: 0 }).await;
     wire.hash_kv(HashKvRequest { revision: 13 }).await;
     wire.hash_kv(HashKvRequest { revision: 12 }).await;
+}
+
+comparison!(hashing_after_double_writes);
+/// kat keeps both rows of a key at the compacted revision, and etcd one. The hashes are equal.
+async fn hashing_after_double_writes(wire: &mut Wire) {
+    // At the first compaction no key is left, and etcd then hashes all its rows.
+    for (key, revision) in [("a", 2), ("b", 4), ("new", 6)] {
+        wire.txn(put_then_delete(key)).await;
+        wire.compact(compact(revision)).await;
+        hash_all(wire).await;
+        wire.put(put("b", "1")).await;
+        hash_all(wire).await;
+    }
+    wire.txn(delete_then_put("b")).await;
+    if !wire.avoids(EtcdFault::CompactionLosesKey) {
+        wire.compact(compact(8)).await;
+    }
+    wire.put(put("a", "1")).await;
+    hash_all(wire).await;
+    wire.compact(compact(9)).await;
+    hash_all(wire).await;
+    wire.range(all()).await;
 }
 
 comparison!(restarting_on_the_data);

@@ -39,6 +39,7 @@ enum Where {
     /// Not at all, for this reason.
     Not(&'static str),
 }
+use crate::differences::faults::EtcdFault;
 use Where::{Here, In, Not};
 
 const LOST_LEADER: Where = In("leading::clients_hear_that_the_leader_has_failed");
@@ -355,6 +356,9 @@ async fn recipes(wire: &mut Wire) {
     }
     // The second lock waits for the first, and its key is deleted meanwhile.
     wire.delete_range(delete("mine/b2")).await;
+    if wire.avoids(EtcdFault::LiveSessionExpires) {
+        wire.lease_revoke(LeaseRevokeRequest { id: 0xb2 }).await;
+    }
     wire.delete_range(delete("mine/a1")).await;
     let answer = waiting.await.expect("it does not panic");
     wire.note("the lock with the deleted key", answer);

@@ -403,11 +403,12 @@ async fn watching_over_http(wire: &mut Wire) {
 
 comparison!(using_locks_and_elections_as_json);
 async fn using_locks_and_elections_as_json(wire: &mut Wire) {
+    ask(wire, "lease/grant", r#"{"TTL":"600","ID":"161"}"#);
+    ask(wire, "lock/lock", r#"{"name":"bG9jaw==","lease":"161"}"#);
+    wire.prepare_repeated_call("lock/a1", "").await;
     ask_all(
         wire,
         &[
-            ("lease/grant", r#"{"TTL":"600","ID":"161"}"#),
-            ("lock/lock", r#"{"name":"bG9jaw==","lease":"161"}"#),
             ("lock/lock", r#"{"name":"bG9jaw==","lease":161}"#),
             ("lock/lock", r#"{"name":"bG9jaw==","lease":"99"}"#),
             ("lock/unlock", r#"{"key":"bG9jay9hMQ=="}"#),
@@ -424,7 +425,7 @@ async fn using_locks_and_elections_as_json(wire: &mut Wire) {
     wire.write("observe", head);
     let line = seen.line();
     wire.write("observe", line);
-    let leader = r#""leader":{"name":"c2VhdA==","key":"c2VhdC9hMQ==","rev":"4","lease":"161"}"#;
+    let leader = r#""leader":{"name":"c2VhdA==","key":"c2VhdC9hMQ==","rev":"5","lease":"161"}"#;
     ask(wire, "election/proclaim", &format!(r#"{{{leader},"value":"Mg=="}}"#));
     let line = seen.line();
     wire.write("observe", line);

@@ -19,6 +19,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use super::POLL_INTERVAL;
 use super::requests::{Operation, all, delete, get, put, txn};
 use super::wire::Wire;
+use crate::differences::faults::EtcdFault;
 
 comparison!(reading_the_status);
 async fn reading_the_status(wire: &mut Wire) {
@@ -284,7 +285,8 @@ async fn taking_a_snapshot(wire: &mut Wire) {
         match stream.message().await {
             Ok(Some(piece)) => {
                 let bounded = piece.blob.len() <= 32 * 1024;
-                shapes.push((piece.header.is_some(), piece.version, bounded));
+                let is_masked = shapes.is_empty() && wire.avoids(EtcdFault::SnapshotLacksHeader);
+                shapes.push((piece.header.is_some() && !is_masked, piece.version, bounded));
                 file.extend_from_slice(&last);
                 last = piece.blob;
             }

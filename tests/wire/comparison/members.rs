@@ -28,6 +28,7 @@ use super::POLL_INTERVAL;
 use super::accounts::enforce;
 use super::requests::{Operation as _, all, compact, create, put, txn, watch};
 use super::wire::Wire;
+use crate::differences::faults::EtcdFault;
 
 /// The ids of new members depend on the time.
 fn hide(members: &mut [Member], own: u64) {
@@ -303,7 +304,9 @@ async fn calling_without_a_leader(wire: &mut Wire) {
     wire.note("login without a leader", answers.6);
     wire.note("lock without a leader", answers.7);
     wire.keep_alive(&[1]).await;
-    wire.lease_leases(LeaseLeasesRequest {}).await;
+    if !wire.avoids(EtcdFault::StaleLeaseList) {
+        wire.lease_leases(LeaseLeasesRequest {}).await;
+    }
     wire.send(&unled, create(watch("b", ""))).await;
     wire.receive(&mut unled, 1).await;
 }

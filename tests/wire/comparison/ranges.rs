@@ -364,8 +364,7 @@ async fn streaming_past_a_compaction(wire: &mut Wire) {
 }
 
 comparison!(streaming_with_a_sort_target);
-/// A sort target without an order sorts each message of a stream by itself. The values are
-/// unique, because etcd's sort is unstable.
+/// A sort target without an order. The values are unique, because etcd's sort is unstable.
 async fn streaming_with_a_sort_target(wire: &mut Wire) {
     for i in 0..60_u32 {
         let (key, value) = (format!("k{i:02}").into(), (i * 37 % 60).to_string().into());
@@ -387,5 +386,5 @@ async fn streaming_with_a_sort_target(wire: &mut Wire) {
     }
     let by_version = RangeRequest { sort_target: SortTarget::Version.into(), ..all() };
     wire.range_stream(RangeRequest { range_end: "k09".into(), ..by_version.clone() }).await;
-    wire.range_stream(RangeRequest { limit: 8, ..by_version }).await;
+    wire.range_stream(RangeRequest { limit: 8, range_end: "k12".into(), ..by_version }).await;
 }

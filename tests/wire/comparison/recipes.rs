@@ -19,6 +19,7 @@ async fn locking(wire: &mut Wire) {
     wire.lease_grant(600, 0xa1).await;
     wire.lease_grant(600, 0xb2).await;
     wire.lock(lock(0xa1)).await;
+    wire.prepare_repeated_call("mine/a1", "").await;
     wire.lock(lock(0xa1)).await;
     wire.lock(lock(0xee)).await;
     wire.range(all()).await;
@@ -92,6 +93,7 @@ async fn campaigning(wire: &mut Wire) {
     wire.put(put("seats", "a longer name is no candidate")).await;
     wire.campaign(campaign(0xee, "unknown")).await;
     let first = wire.campaign(campaign(0xa1, "first")).await.and_then(|answer| answer.leader);
+    wire.prepare_repeated_call("seat/a1", "first, louder").await;
     wire.campaign(campaign(0xa1, "first, louder")).await;
     wire.leader(seat()).await;
     let mut client = ElectionClient::new(wire.channel());

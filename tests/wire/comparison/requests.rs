@@ -10,39 +10,39 @@ use kat::proto::etcdserverpb::{
 };
 
 /// The range end for all keys from the first on.
-pub(super) const ON: &str = "\0";
+pub(crate) const ON: &str = "\0";
 
-pub(super) fn get(key: &'static str) -> RangeRequest {
+pub(crate) fn get(key: &'static str) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
-pub(super) fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
+pub(crate) fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
     RangeRequest { range_end: range_end.into(), ..get(key) }
 }
 
 /// All keys.
-pub(super) fn all() -> RangeRequest {
+pub(crate) fn all() -> RangeRequest {
     range("\0", ON)
 }
 
-pub(super) fn put(key: &'static str, value: &'static str) -> PutRequest {
+pub(crate) fn put(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
-pub(super) fn delete(key: &'static str) -> DeleteRangeRequest {
+pub(crate) fn delete(key: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }
 }
 
-pub(super) fn delete_range(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
+pub(crate) fn delete_range(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { range_end: range_end.into(), ..delete(key) }
 }
 
-pub(super) fn compact(revision: i64) -> CompactionRequest {
+pub(crate) fn compact(revision: i64) -> CompactionRequest {
     CompactionRequest { revision, physical: true }
 }
 
 /// A txn. Without compares, it runs the first list of operations.
-pub(super) fn txn<const C: usize, const S: usize, const F: usize>(
+pub(crate) fn txn<const C: usize, const S: usize, const F: usize>(
     compare: [Compare; C],
     success: [RequestOp; S],
     failure: [RequestOp; F],
@@ -50,8 +50,18 @@ pub(super) fn txn<const C: usize, const S: usize, const F: usize>(
     TxnRequest { compare: compare.into(), success: success.into(), failure: failure.into() }
 }
 
+/// A txn that puts a key and deletes it. etcd's check for duplicates misses nested txns.
+pub(crate) fn put_then_delete(key: &'static str) -> TxnRequest {
+    txn([], [put(key, "twice").op(), delete(key).op()].map(|op| txn([], [op], []).op()), [])
+}
+
+/// A txn that deletes all keys from one on, and puts it. etcd's check misses this range end.
+pub(crate) fn delete_then_put(key: &'static str) -> TxnRequest {
+    txn([], [delete_range(key, ON).op(), put(key, "twice").op()], [])
+}
+
 /// A compare of one field of a key.
-pub(super) fn check(key: &'static str, result: CompareResult, union: TargetUnion) -> Compare {
+pub(crate) fn check(key: &'static str, result: CompareResult, union: TargetUnion) -> Compare {
     let target = match union {
         TargetUnion::Version(_) => CompareTarget::Version,
         TargetUnion::CreateRevision(_) => CompareTarget::Create,
@@ -69,17 +79,17 @@ pub(super) fn check(key: &'static str, result: CompareResult, union: TargetUnion
 }
 
 /// Holds if the key does not exist.
-pub(super) fn absent(key: &'static str) -> Compare {
+pub(crate) fn absent(key: &'static str) -> Compare {
     check(key, CompareResult::Equal, TargetUnion::Version(0))
 }
 
 /// Holds if the key exists.
-pub(super) fn present(key: &'static str) -> Compare {
+pub(crate) fn present(key: &'static str) -> Compare {
     check(key, CompareResult::Greater, TargetUnion::Version(0))
 }
 
 /// A request that can be an operation of a txn.
-pub(super) trait Operation {
+pub(crate) trait Operation {
     fn op(self) -> RequestOp;
 }
 
@@ -102,7 +112,7 @@ operations! {
     TxnRequest: RequestTxn
 }
 
-pub(super) fn watch(key: &'static str, range_end: &'static str) -> WatchCreateRequest {
+pub(crate) fn watch(key: &'static str, range_end: &'static str) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.into(),
         range_end: range_end.into(),
@@ -110,14 +120,14 @@ pub(super) fn watch(key: &'static str, range_end: &'static str) -> WatchCreateRe
     }
 }
 
-pub(super) fn create(request: WatchCreateRequest) -> RequestUnion {
+pub(crate) fn create(request: WatchCreateRequest) -> RequestUnion {
     RequestUnion::CreateRequest(request)
 }
 
-pub(super) fn cancel(watch_id: i64) -> RequestUnion {
+pub(crate) fn cancel(watch_id: i64) -> RequestUnion {
     RequestUnion::CancelRequest(WatchCancelRequest { watch_id })
 }
 
-pub(super) fn progress() -> RequestUnion {
+pub(crate) fn progress() -> RequestUnion {
     RequestUnion::ProgressRequest(WatchProgressRequest {})
 }

@@ -62,26 +62,6 @@ async fn comparing_keys(wire: &mut Wire) {
     wire.txn(txn([present("a"), absent("")], [], [])).await;
 }
 
-comparison!(comparing_unknown_targets);
-/// Numbers of unknown targets and results.
-async fn comparing_unknown_targets(wire: &mut Wire) {
-    some_keys(wire).await;
-    for key in ["a", "missing"] {
-        for union in [TargetUnion::Version(0), TargetUnion::Value("2".into())] {
-            for result in RESULTS {
-                let known = check(key, result, union.clone());
-                wire.txn(ask(Compare { target: 5, ..known.clone() })).await;
-                wire.txn(ask(Compare { target: -1, target_union: None, ..known })).await;
-            }
-            for result in [4, -1] {
-                let known = check(key, CompareResult::Equal, union.clone());
-                wire.txn(ask(Compare { result, ..known.clone() })).await;
-                wire.txn(ask(Compare { result, target: 5, ..known })).await;
-            }
-        }
-    }
-}
-
 comparison!(comparing_ranges);
 async fn comparing_ranges(wire: &mut Wire) {
     some_keys(wire).await;

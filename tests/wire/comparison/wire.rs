@@ -28,9 +28,9 @@ use super::Server;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Recorded where the script of a test is wrong about stock etcd, which fails the test.
-pub(super) const SCRIPT_ERROR: &str = "(error in the script)";
+pub(crate) const SCRIPT_ERROR: &str = "(error in the script)";
 /// Recorded where a response did not come in time; contains [`SCRIPT_ERROR`].
-pub(super) const TIMED_OUT: &str = "(error in the script) timed out";
+pub(crate) const TIMED_OUT: &str = "(error in the script) timed out";
 
 /// The defaults of `etcdctl` are too short for a busy machine.
 const ETCDCTL_TIMEOUTS: [&str; 3] =
@@ -45,32 +45,34 @@ const PRIVATE: &[&str] =
 
 /// A request and its answer, as text.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Exchange {
-    pub(super) asked: String,
-    pub(super) answered: String,
+pub(crate) struct Exchange {
+    pub(crate) asked: String,
+    pub(crate) answered: String,
 }
 
 /// A client of one server, and the record of its requests.
-pub(super) struct Wire {
-    pub(super) server: Server,
-    pub(super) exchanges: Vec<Exchange>,
+pub(crate) struct Wire {
+    pub(crate) server: Server,
+    pub(crate) exchanges: Vec<Exchange>,
     /// A prefix of all requests in the record, to find their place in the script.
-    pub(super) section: String,
+    pub(crate) section: String,
     /// Random values, and the names that replace them in the record.
-    pub(super) secrets: Vec<(String, String)>,
+    pub(crate) secrets: Vec<(String, String)>,
     /// Whether the server leads its cluster; a sole member does.
-    pub(super) is_leader: bool,
+    pub(crate) is_leader: bool,
     /// The token of the current user.
-    pub(super) token: Option<String>,
+    pub(crate) token: Option<String>,
     /// Global flags of `etcdctl`: endpoint, timeouts, user.
-    pub(super) flags: Vec<String>,
+    pub(crate) flags: Vec<String>,
+    /// Whether the record is compared, so that the client must work around etcd's faults.
+    pub(crate) is_compared: bool,
     channel: Channel,
 }
 
 type Opening = JoinHandle<Result<Response<Streaming<WatchResponse>>, Status>>;
 
 /// A watch stream. The server opens it with its first response.
-pub(super) struct Watching {
+pub(crate) struct Watching {
     requests: Option<mpsc::Sender<WatchRequest>>,
     opening: Option<Opening>,
     responses: Option<Streaming<WatchResponse>>,
@@ -78,25 +80,25 @@ pub(super) struct Watching {
 
 impl Watching {
     /// Closes the client's half of the stream.
-    pub(super) fn fall_silent(&mut self) {
+    pub(crate) fn fall_silent(&mut self) {
         self.requests = None;
     }
 
     /// Sends a request, unless the stream has ended.
-    pub(super) async fn send(&self, request: RequestUnion) {
+    pub(crate) async fn send(&self, request: RequestUnion) {
         if let Some(requests) = &self.requests {
             requests.send(WatchRequest { request_union: Some(request) }).await.ok();
         }
     }
 
     /// Sends an empty request.
-    pub(super) async fn send_nothing(&self) {
+    pub(crate) async fn send_nothing(&self) {
         if let Some(requests) = &self.requests {
             requests.send(WatchRequest { request_union: None }).await.ok();
         }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
         if let Some(opening) = &mut self.opening {
             let responses = opening.await.expect("it does not panic")?.into_inner();
             self.opening = None;
@@ -113,7 +115,7 @@ macro_rules! calls {
     ($($client:ident: $rpc:ident($request:ty) -> $response:ty;)*) => {
         $(
             /// Calls the server, records the answer, and returns it unless it is an error.
-            pub(super) async fn $rpc(&mut self, request: $request) -> Option<$response> {
+            pub(crate) async fn $rpc(&mut self, request: $request) -> Option<$response> {
                 let asked = format!("{} {request:?}", stringify!($rpc));
                 let mut client =
                     $client::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -125,7 +127,7 @@ macro_rules! calls {
 }
 
 impl Wire {
-    pub(super) fn new(server: Server) -> Wire {
+    pub(crate) fn new(server: Server) -> Wire {
         server.await_versions();
         let endpoint = Endpoint::from_shared(server.endpoint()).expect("the endpoint is a URL");
         let channel = endpoint.connect_lazy();
@@ -139,12 +141,23 @@ impl Wire {
             is_leader: true,
             token: None,
             flags,
+            is_compared: true,
             channel,
         }
     }
 
+    /// A client that sends all requests as they are, also those that etcd answers wrongly.
+    pub(crate) fn verbatim(server: Server) -> Wire {
+        Wire { is_compared: false, ..Wire::new(server) }
+    }
+
+    /// The last answer or error in the record.
+    pub(crate) fn last_answer(&self) -> String {
+        self.exchanges.last().expect("a request was sent").answered.clone()
+    }
+
     /// A request with the token of the current user.
-    pub(super) fn with_token<T>(&self, question: T) -> Request<T> {
+    pub(crate) fn with_token<T>(&self, question: T) -> Request<T> {
         let mut request = Request::new(question);
         if let Some(token) = &self.token {
             let token = token.parse().expect("a token is text");
@@ -154,10 +167,8 @@ impl Wire {
     }
 
     calls! {
-        KvClient: range(pb::RangeRequest) -> pb::RangeResponse;
         KvClient: put(pb::PutRequest) -> pb::PutResponse;
         KvClient: delete_range(pb::DeleteRangeRequest) -> pb::DeleteRangeResponse;
-        KvClient: txn(pb::TxnRequest) -> pb::TxnResponse;
         KvClient: compact(pb::CompactionRequest) -> pb::CompactionResponse;
         LeaseClient: lease_revoke(pb::LeaseRevokeRequest) -> pb::LeaseRevokeResponse;
         ClusterClient: member_add(pb::MemberAddRequest) -> pb::MemberAddResponse;
@@ -199,12 +210,12 @@ impl Wire {
     }
 
     /// A channel for requests that are not recorded as they are.
-    pub(super) fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
     /// Records an answer, and returns it unless it is an error.
-    pub(super) fn note<T: Debug>(
+    pub(crate) fn note<T: Debug>(
         &mut self,
         asked: impl Into<String>,
         answer: Result<Response<T>, Status>,
@@ -223,12 +234,12 @@ impl Wire {
     }
 
     /// Records an error.
-    pub(super) fn refuse(&mut self, asked: impl Into<String>, status: &Status) {
+    pub(crate) fn refuse(&mut self, asked: impl Into<String>, status: &Status) {
         self.write(asked, format!("{:?} {:?}", status.code(), status.message()));
     }
 
     /// Records a request and its answer, without what may differ.
-    pub(super) fn write(&mut self, asked: impl Into<String>, answered: impl Into<String>) {
+    pub(crate) fn write(&mut self, asked: impl Into<String>, answered: impl Into<String>) {
         let mut answered = answered.into();
         let mut asked = format!("{}{}", self.section, asked.into());
         for name in PRIVATE {
@@ -243,8 +254,20 @@ impl Wire {
         self.exchanges.push(Exchange { asked, answered });
     }
 
+    /// Reads a range.
+    pub(crate) async fn range(&mut self, request: pb::RangeRequest) -> Option<pb::RangeResponse> {
+        let answer = self.correct_range(&request).await;
+        self.note(format!("range {request:?}"), answer)
+    }
+
+    /// Runs a txn.
+    pub(crate) async fn txn(&mut self, request: pb::TxnRequest) -> Option<pb::TxnResponse> {
+        let answer = self.correct_txn(&request).await;
+        self.note(format!("txn {request:?}"), answer)
+    }
+
     /// Reads the status, with its alarms in order.
-    pub(super) async fn status(
+    pub(crate) async fn status(
         &mut self,
         request: pb::StatusRequest,
     ) -> Option<pb::StatusResponse> {
@@ -258,7 +281,7 @@ impl Wire {
     }
 
     /// Raises, lists or disarms alarms, and sorts them.
-    pub(super) async fn alarm(&mut self, request: pb::AlarmRequest) -> Option<pb::AlarmResponse> {
+    pub(crate) async fn alarm(&mut self, request: pb::AlarmRequest) -> Option<pb::AlarmResponse> {
         let asked = format!("alarm {request:?}");
         let mut client = MaintenanceClient::new(self.channel.clone());
         let mut answer = client.alarm(self.with_token(request)).await;
@@ -270,7 +293,7 @@ impl Wire {
     }
 
     /// Lists the members. They are sorted by their ids, which differ between clusters.
-    pub(super) async fn member_list(
+    pub(crate) async fn member_list(
         &mut self,
         request: pb::MemberListRequest,
     ) -> Option<pb::MemberListResponse> {
@@ -284,7 +307,7 @@ impl Wire {
     }
 
     /// Lists the leases. Only the raft leader knows the order in which they expire.
-    pub(super) async fn lease_leases(
+    pub(crate) async fn lease_leases(
         &mut self,
         request: pb::LeaseLeasesRequest,
     ) -> Option<pb::LeaseLeasesResponse> {
@@ -298,7 +321,7 @@ impl Wire {
     }
 
     /// Grants a lease, and hides an id that the server chose.
-    pub(super) async fn lease_grant(&mut self, ttl: i64, id: i64) -> i64 {
+    pub(crate) async fn lease_grant(&mut self, ttl: i64, id: i64) -> i64 {
         let asked = format!("lease_grant ttl {ttl}, id {id}");
         let mut answer = LeaseClient::new(self.channel.clone())
             .lease_grant(self.with_token(pb::LeaseGrantRequest { ttl, id }))
@@ -315,7 +338,7 @@ impl Wire {
     }
 
     /// Reads the time to live of a lease, which may differ by some seconds.
-    pub(super) async fn lease_time_to_live(&mut self, id: i64, keys: bool) {
+    pub(crate) async fn lease_time_to_live(&mut self, id: i64, keys: bool) {
         let asked = format!("lease_time_to_live id {id}, keys {keys}");
         let mut answer = LeaseClient::new(self.channel.clone())
             .lease_time_to_live(self.with_token(pb::LeaseTimeToLiveRequest { id, keys }))
@@ -332,7 +355,7 @@ impl Wire {
     }
 
     /// Sends keep-alives on one stream, and records all answers.
-    pub(super) async fn keep_alive(&mut self, ids: &[i64]) {
+    pub(crate) async fn keep_alive(&mut self, ids: &[i64]) {
         let requests = ids.iter().map(|id| pb::LeaseKeepAliveRequest { id: *id });
         let requests = tokio_stream::iter(requests.collect::<Vec<_>>());
         let mut client = LeaseClient::new(self.channel.clone());
@@ -342,10 +365,10 @@ impl Wire {
 
     /// Reads a range as a stream, and joins its messages: they may be cut at different
     /// keys.
-    pub(super) async fn range_stream(&mut self, request: pb::RangeRequest) {
+    pub(crate) async fn range_stream(&mut self, request: pb::RangeRequest) {
         let asked = format!("range_stream {request:?}");
         let mut client = KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut stream = match client.range_stream(self.with_token(request)).await {
+        let mut stream = match client.range_stream(self.with_token(request.clone())).await {
             Ok(response) => response.into_inner(),
             Err(status) => return self.refuse(asked, &status),
         };
@@ -361,6 +384,7 @@ impl Wire {
                         (piece.header, piece.more, piece.count);
                 }
                 Ok(None) => {
+                    self.correct_stream(&request, &mut whole, &mut lengths).await;
                     self.write("keys in its pieces", format!("{lengths:?}"));
                     return drop(self.note(asked, Ok(Response::new(whole))));
                 }
@@ -370,7 +394,7 @@ impl Wire {
     }
 
     /// Records every message of a stream until it ends.
-    pub(super) async fn drain<T: Debug>(
+    pub(crate) async fn drain<T: Debug>(
         &mut self,
         asked: impl Into<String>,
         answer: Result<Response<Streaming<T>>, Status>,
@@ -390,7 +414,7 @@ impl Wire {
     }
 
     /// Opens a watch stream.
-    pub(super) fn watching(&mut self) -> Watching {
+    pub(crate) fn watching(&mut self) -> Watching {
         let (requests, inbox) = mpsc::channel(REQUESTS_MAX);
         let mut client =
             WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -401,7 +425,7 @@ impl Wire {
     }
 
     /// Sends a request on a watch stream, and records it.
-    pub(super) async fn send(&mut self, watching: &Watching, request: RequestUnion) {
+    pub(crate) async fn send(&mut self, watching: &Watching, request: RequestUnion) {
         self.write(format!("watch {request:?}"), "");
         let request = WatchRequest { request_union: Some(request) };
         let requests = watching.requests.as_ref().expect("its half is open");
@@ -410,7 +434,7 @@ impl Wire {
 
     /// Records the next responses on a watch stream, in the order of their watchers: those
     /// of different watchers have no order.
-    pub(super) async fn receive(&mut self, watching: &mut Watching, count: usize) {
+    pub(crate) async fn receive(&mut self, watching: &mut Watching, count: usize) {
         let mut heard = Vec::new();
         for _ in 0..count {
             match timeout(TIMEOUT, watching.next()).await {
@@ -435,12 +459,12 @@ impl Wire {
     }
 
     /// Kills the process, and starts it again on its data.
-    pub(super) fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         self.crash_and_add(&[]);
     }
 
     /// The same, with further flags for this start.
-    pub(super) fn crash_and_add(&mut self, arguments: &[&str]) {
+    pub(crate) fn crash_and_add(&mut self, arguments: &[&str]) {
         self.server.kill();
         self.server.start_again_with(arguments);
         self.server.await_versions();
@@ -450,7 +474,7 @@ impl Wire {
 
     /// Logs in; further requests are those of this user, or of none if the password is
     /// wrong.
-    pub(super) async fn log_in(&mut self, name: &str, password: &str) {
+    pub(crate) async fn log_in(&mut self, name: &str, password: &str) {
         let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
         let mut answer = AuthClient::new(self.channel.clone()).authenticate(request).await;
         let token = answer.as_mut().ok().map(|found| std::mem::take(&mut found.get_mut().token));
@@ -463,7 +487,7 @@ impl Wire {
     }
 
     /// The member id of this server.
-    pub(super) async fn member_id(&mut self) -> u64 {
+    pub(crate) async fn member_id(&mut self) -> u64 {
         let answer = ClusterClient::new(self.channel.clone())
             .member_list(pb::MemberListRequest { linearizable: false })
             .await;
@@ -477,7 +501,7 @@ fn event_size(event: &kat::proto::mvccpb::Event) -> usize {
 }
 
 /// Replaces each number after a name.
-pub(super) fn hide_number(text: &str, name: &str) -> String {
+pub(crate) fn hide_number(text: &str, name: &str) -> String {
     let mut parts = text.split(name);
     let mut hidden = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -489,7 +513,7 @@ pub(super) fn hide_number(text: &str, name: &str) -> String {
 }
 
 /// Replaces each word after a name.
-pub(super) fn hide_word(text: &str, name: &str) -> String {
+pub(crate) fn hide_word(text: &str, name: &str) -> String {
     let mut parts = text.split(name);
     let mut hidden = parts.next().unwrap_or_default().to_owned();
     for part in parts {

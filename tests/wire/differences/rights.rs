@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::{Server, TIMEOUT, ask};
+use super::{EtcdFault, Server, TIMEOUT, ask};
 
 /// A request with a token.
 pub(crate) fn with<T>(token: &str, message: T) -> Request<T> {
@@ -126,7 +126,8 @@ fn watching_after_permissions_are_revoked() {
     let cheap = ["--bcrypt-cost=4"];
     let (etcd, ours) = (Server::etcd_with(&cheap), Server::kat_with(&cheap));
     for heard in ask(&etcd, loses_rights) {
-        assert_eq!(heard.expect("it goes on at etcd").events.len(), 1);
+        let events = heard.map_or(0, |response| response.events.len());
+        EtcdFault::WatchOutlivesPermission.assert_in_etcd(&events, &1);
     }
     let [alice, bob, bob_later] = ask(&ours, loses_rights);
     let alice = alice.expect("her other watchers would go on");

@@ -10,6 +10,7 @@ use kat::proto::etcdserverpb::{
 use super::rng::{ENDS, KEYS, Rng};
 use super::session::Session;
 use super::streams::MARKER;
+use crate::differences::faults::EtcdFault;
 
 const USERS: [&str; 4] = ["root", "alice", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];
@@ -65,9 +66,17 @@ impl Session {
     }
 
     async fn permit(&mut self, role: &str, perm: Permission) {
-        let name = role.into();
-        let request = AuthRoleGrantPermissionRequest { name, perm: Some(perm) };
-        self.wire.role_grant_permission(request).await;
+        let held = self.permissions.entry(role.to_owned()).or_default();
+        let mut same_key = held.iter().filter(|it| it.key == perm.key);
+        let is_missed = same_key.position(|it| it.range_end == perm.range_end) > Some(0);
+        if is_missed && self.wire.avoids(EtcdFault::GrantKeepsOldPermission) {
+            return;
+        }
+        let request =
+            AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm.clone()) };
+        if self.wire.role_grant_permission(request).await.is_some() {
+            held.push(perm);
+        }
     }
 
     /// Creates users and roles; authentication is on in most sequences.
@@ -141,7 +150,9 @@ impl Session {
             5..8 => {
                 self.end_streams_of(&holders).await;
                 let request = AuthRoleDeleteRequest { role: name };
-                self.wire.role_delete(request).await;
+                if self.wire.role_delete(request).await.is_some() {
+                    self.permissions.remove(role);
+                }
             }
             8..13 => drop(self.wire.role_get(AuthRoleGetRequest { role: name }).await),
             13..15 => drop(self.wire.role_list(Default::default()).await),
@@ -150,7 +161,10 @@ impl Session {
                 self.end_streams_of(&holders).await;
                 let Permission { key, range_end, .. } = permission(rng);
                 let request = AuthRoleRevokePermissionRequest { role: name, key, range_end };
-                self.wire.role_revoke_permission(request).await;
+                if self.wire.role_revoke_permission(request.clone()).await.is_some() {
+                    let held = self.permissions.entry(request.role).or_default();
+                    held.retain(|it| it.key != request.key || it.range_end != request.range_end);
+                }
             }
         }
     }
@@ -193,6 +207,7 @@ impl Session {
             self.wire.role_delete(AuthRoleDeleteRequest { role }).await;
         }
         self.tokens.clear();
+        self.permissions.clear();
         self.has_accounts = false;
     }
 }

@@ -45,6 +45,8 @@ fn members_agree_after_random_requests(stock: Program) {
         let _context = runtime.enter();
         [(); 2].map(|()| Session::new(cluster.remove(0).into()))
     };
+    // Only the states are compared, so the members also get the requests that etcd answers wrongly.
+    sessions.iter_mut().for_each(|session| session.wire.is_compared = false);
     let first = number("KAT_SEED", 0);
     let count = number("KAT_SEQUENCES", if is_slow() { SEQUENCES } else { SEQUENCES_QUICK });
     for seed in first..first + count {

@@ -28,11 +28,21 @@ pub(super) struct Rng {
     pub(super) has_ordered_ends: bool,
     /// Whether enums have known values only. An unknown sort target crashes etcd 3.5.
     pub(super) has_known_kinds: bool,
+    /// Whether compares have known targets only.
+    pub(super) has_known_compares: bool,
+    /// Whether the deletions of a txn have an upper bound. The txn then cannot put a deleted key.
+    pub(super) has_bounded_deletions: bool,
 }
 
 impl Rng {
     pub(super) fn new(seed: u64) -> Rng {
-        Rng { state: seed, has_ordered_ends: false, has_known_kinds: false }
+        Rng {
+            state: seed,
+            has_ordered_ends: false,
+            has_known_kinds: false,
+            has_known_compares: false,
+            has_bounded_deletions: false,
+        }
     }
 
     pub(super) fn next_u64(&mut self) -> u64 {
@@ -121,10 +131,6 @@ impl Rng {
             (request.min_mod_revision, request.max_mod_revision) = (0, 0);
             (request.min_create_revision, request.max_create_revision) = (0, 0);
         }
-        if request.sort_order == 0 {
-            // Without an order, stock etcd sorts each message of the stream by itself.
-            request.sort_target = 0;
-        }
         request
     }
 
@@ -175,7 +181,9 @@ impl Rng {
             compare.target_union = None;
         }
         if self.chance(3) {
-            compare.target = self.pick(&[0, 1, 2, 3, 4, 9, -1]);
+            let targets = [0, 1, 2, 3, 4, 9, -1];
+            compare.target =
+                self.pick(if self.has_known_compares { &targets[..5] } else { &targets });
         }
         let range_end = if self.chance(25) { self.end(key) } else { "" };
         Compare { range_end: range_end.into(), ..compare }
@@ -186,10 +194,8 @@ impl Rng {
             0..40 => self.range(now).op(),
             40..75 => self.put(leases).op(),
             75..90 => {
-                // Stock etcd panics when a txn deletes a key in such a range and then puts
-                // it with `ignore_value`.
                 let mut delete = self.delete();
-                if delete.range_end == "\0" {
+                if self.has_bounded_deletions && delete.range_end == "\0" {
                     delete.range_end = "".into();
                 }
                 delete.op()

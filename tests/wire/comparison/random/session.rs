@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use kat::proto::authpb::Permission;
 use kat::proto::etcdserverpb::request_op::Request;
 use kat::proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest, RequestOp,
-    ResponseHeader, TxnRequest, WatchCreateRequest,
+    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 
 use super::super::Server;
 use super::super::requests::{ON, all, compact, delete_range, put, watch};
 use super::super::wire::{Exchange, Wire};
+use super::super::workarounds::executed;
 use super::rng::{LEASES, Rng};
 use super::streams::{MARKER, Stream};
 use super::tested::Tested;
+use crate::differences::faults::EtcdFault;
 use crate::server::Program;
 
 /// Watch streams that are open at the same time.
@@ -56,6 +59,8 @@ pub(super) struct Session {
     /// Hashes up to this revision are not compared: a compaction keeps no hash while an
     /// earlier one is still deleting, and ids that a server chose are part of the hash.
     lost: i64,
+    /// The revisions that have put a key and deleted it.
+    double_writes: Vec<i64>,
     streams: Vec<Stream>,
     opened: usize,
     /// Leases whose ids the server chose.
@@ -68,6 +73,8 @@ pub(super) struct Session {
     /// The passwords of users, and the roles that they may have got.
     pub(super) passwords: BTreeMap<&'static str, &'static str>,
     pub(super) grants: Vec<(&'static str, &'static str)>,
+    /// The permissions that each role was granted and still has, oldest first.
+    pub(super) permissions: BTreeMap<String, Vec<Permission>>,
 }
 
 impl Session {
@@ -83,6 +90,7 @@ impl Session {
             compacted: 0,
             is_purging: false,
             lost: 0,
+            double_writes: Vec::new(),
             streams: Vec::new(),
             opened: 0,
             drawn: Vec::new(),
@@ -92,6 +100,7 @@ impl Session {
             tokens: BTreeMap::new(),
             passwords: BTreeMap::new(),
             grants: Vec::new(),
+            permissions: BTreeMap::new(),
         }
     }
 
@@ -151,7 +160,12 @@ impl Session {
     }
 
     async fn step(&mut self, mut rng: Rng) {
-        rng.has_ordered_ends = self.has_accounts;
+        // These faults also end or split a mixed cluster, whose answers are not compared.
+        let etcd_has = |fault: EtcdFault| fault.affects(Program::Etcd);
+        rng.has_ordered_ends = self.has_accounts && etcd_has(EtcdFault::EmptyRangeIsDenied);
+        rng.has_bounded_deletions =
+            etcd_has(EtcdFault::KeptValueCrashes) || etcd_has(EtcdFault::CompactionLosesKey);
+        rng.has_known_compares = self.wire.avoids(EtcdFault::UnknownCompareHolds);
         rng.has_known_kinds = self.is_older();
         if self.has_accounts {
             if rng.chance(35) {
@@ -196,7 +210,11 @@ impl Session {
                 if self.is_older() {
                     remove_ranges_that_may_fail(&mut txn, self.has_accounts);
                 }
-                self.wire.txn(txn).await.and_then(|answer| answer.header)
+                let mut answer = self.wire.txn(txn.clone()).await.unwrap_or_default();
+                if deletes_its_own_put(&txn, &mut answer) {
+                    self.double_writes.extend(answer.header.map(|header| header.revision));
+                }
+                answer.header
             }
         };
         self.later(header);
@@ -292,7 +310,8 @@ impl Session {
         }
         let place = rng.below(self.streams.len() as u64);
         let place = usize::try_from(place).expect("a place in a list");
-        let request = rng.watcher(self.now);
+        let mut request = rng.watcher(self.now);
+        request.start_revision = self.comparable_start(request.start_revision);
         let what = rng.below(100);
         if what < 65 && !(1..=self.now).contains(&request.start_revision) {
             return self.create(place, request).await;
@@ -312,6 +331,12 @@ impl Session {
             82..92 => self.streams[place].progress(&mut self.wire, self.now).await,
             _ => self.streams.remove(place).close(&mut self.wire),
         }
+    }
+
+    /// Returns the start revision of a watcher, or the next one if etcd has purged an event of it.
+    fn comparable_start(&self, start: i64) -> i64 {
+        let is_partial = start == self.compacted && self.double_writes.contains(&start);
+        start + i64::from(is_partial && self.wire.avoids(EtcdFault::CompactionHidesEvent))
     }
 
     async fn create(&mut self, place: usize, request: WatchCreateRequest) {
@@ -388,7 +413,7 @@ impl Session {
     }
 
     /// Closes all streams after they received everything: with fewer permissions, etcd
-    /// alone would continue them (`docs/compatibility.md`).
+    /// alone would continue them ([`EtcdFault::WatchOutlivesPermission`]).
     pub(super) async fn end_streams(&mut self) {
         self.synchronize().await;
         self.close_streams();
@@ -396,6 +421,9 @@ impl Session {
 
     /// Closes those of these users, and of unknown ones. All others must go on, as in etcd.
     pub(super) async fn end_streams_of(&mut self, users: &[&str]) {
+        if !EtcdFault::WatchOutlivesPermission.affects(Program::Etcd) {
+            return;
+        }
         self.synchronize().await;
         let ends = |stream: &mut Stream| stream.user.is_none_or(|user| users.contains(&user));
         for stream in self.streams.extract_if(.., ends) {
@@ -438,7 +466,7 @@ impl Session {
     async fn watch_history(&mut self) {
         self.opened += 1;
         let Some(mut stream) = Stream::open(&mut self.wire, self.opened).await else { return };
-        let start_revision = self.compacted.max(1);
+        let start_revision = self.comparable_start(self.compacted.max(1));
         let past = WatchCreateRequest { start_revision, prev_kv: true, ..watch("\0", ON) };
         stream.create(&mut self.wire, past, (self.now, self.compacted)).await;
         stream.close(&mut self.wire);
@@ -462,6 +490,21 @@ impl Session {
             self.lost = self.now;
         }
     }
+}
+
+/// Whether a txn has put a key and then deleted it.
+fn deletes_its_own_put(request: &TxnRequest, response: &mut TxnResponse) -> bool {
+    let mut keys = Vec::new();
+    executed(request, response).into_iter().any(|(op, _)| match op {
+        Request::RequestPut(put) => {
+            keys.push(&put.key);
+            false
+        }
+        Request::RequestDeleteRange(it) => {
+            keys.iter().any(|key| **key == it.key || (&it.key..&it.range_end).contains(key))
+        }
+        _ => false,
+    })
 }
 
 /// Up to etcd 3.6, only the member that was asked checks the top-level ranges of a txn. If one of
