@@ -27,6 +27,9 @@ const PREFIX: &str = "ETCD_";
 /// A variable that container images of etcd set, and that is no flag.
 const IMAGE_VERSION: &str = "ETCD_VERSION";
 
+/// A century. Longer durations are reduced to it, so that no deadline overflows the clock.
+const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
 /// A line for the log, which starts after the flags are parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Note {
@@ -256,7 +259,7 @@ impl Flags {
 
     /// Returns the value of a duration.
     pub(super) fn duration(&self, name: &str) -> Duration {
-        duration(self.text(name)).expect("the value was checked before")
+        duration(self.text(name)).expect("the value was checked before").min(DURATION_MAX)
     }
 
     /// Returns the parts of a list.
