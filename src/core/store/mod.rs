@@ -71,6 +71,7 @@ mod cost;
 mod usage;
 
 // Alarms, accounts, leases and members.
+mod account_size;
 mod alarm;
 mod auth;
 mod lease;

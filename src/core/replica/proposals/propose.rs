@@ -45,6 +45,9 @@ impl Replica {
         meter: Option<Meter>,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
         let shared = self.shared();
+        if shared.reader.exceeds_account_size(&request) {
+            return Err(Failure::TooLarge);
+        }
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
         let count = shared.pending.register_with(answer, deadline, ticket, meter)?;

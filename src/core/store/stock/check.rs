@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::apply::splits_on_ranges;
 use super::names;
 use super::releases::{Change, Release, Rules};
+use crate::store::account_size::NAME_BYTES_MAX;
 use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
@@ -17,9 +18,6 @@ use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{AlarmType, RequestOp};
 use kat_proto::ids::MemberId;
-
-/// The longest key of bbolt. etcd exits when it stores a user or role with a longer name.
-const NAME_BYTES_MAX: usize = 32_768;
 
 impl Reader {
     /// Tells whether the cluster was taken over from etcd, and the migration is not finished.

@@ -1,0 +1,37 @@
+//! Limits the size of users and roles, so that kat and etcd can read every snapshot.
+//!
+//! The proposing member checks the limits, because applying an entry must give the same result in
+//! all releases. Concurrent grants can therefore exceed them.
+
+use prost::Message;
+
+use super::command::{AccountChange, Request};
+use super::reader::Reader;
+
+/// The longest key of bbolt. etcd exits when it stores a user or role with a longer name.
+pub(super) const NAME_BYTES_MAX: usize = 32_768;
+
+/// The limit for the permissions of a role, and for the role names of a user. Each account is one
+/// row, and a snapshot with a row of 256 MiB cannot be imported.
+const GRANTS_BYTES_MAX: usize = 16 << 20;
+
+impl Reader {
+    /// Tells whether a request would make a user or a role too large.
+    pub(crate) fn exceeds_account_size(&self, request: &Request) -> bool {
+        let Request::Accounts(accounts) = request else { return false };
+        match &accounts.change {
+            Some(AccountChange::UserAdd(add)) => NAME_BYTES_MAX < add.name.len(),
+            Some(AccountChange::RoleAdd(add)) => NAME_BYTES_MAX < add.name.len(),
+            Some(AccountChange::UserGrantRole(grant)) => {
+                let held = self.roles_of(&grant.user).unwrap_or_default();
+                GRANTS_BYTES_MAX < held.iter().chain([&grant.role]).map(String::len).sum::<usize>()
+            }
+            Some(AccountChange::RoleGrantPermission(grant)) => {
+                let held = self.permissions_of(&grant.name).unwrap_or_default();
+                GRANTS_BYTES_MAX
+                    < held.iter().chain(&grant.perm).map(Message::encoded_len).sum::<usize>()
+            }
+            _ => false,
+        }
+    }
+}
