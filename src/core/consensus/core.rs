@@ -12,8 +12,9 @@
 
 use std::collections::VecDeque;
 
-use raft::eraftpb::{HardState, MessageType};
-use raft::{RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
+use bytes::Bytes;
+use raft::eraftpb::HardState;
+use raft::{GetEntriesContext, RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
 
 use super::appends::join;
 use super::change::Change;
@@ -23,7 +24,7 @@ use super::departure::Departure;
 use super::durable_commit::DurableCommit;
 use super::fetch::Fetched;
 use super::follower_reads;
-use super::followers::{Followers, receives_store, stranded};
+use super::followers::{Followers, is_late, receives_store, stranded};
 use super::forks::Fork;
 use super::log::Log;
 use super::logger::logger;
@@ -216,7 +217,7 @@ impl Core {
             self.stock_reads.wrap(self.asker, &mut message);
         }
         match codec::message_to_raft(message) {
-            Ok(message) if self.is_late(&message) => {}
+            Ok(message) if is_late(&self.node.raft, &message) => {}
             Ok(message) => {
                 if let Err(why) = self.node.step(message) {
                     tracing::debug!(%why, "raft dropped a message");
@@ -237,14 +238,6 @@ impl Core {
         self.is_sole_voter && self.node.raft.prs().get(from).is_none()
     }
 
-    /// Whether a follower refused entries that it has accepted since. raft would go
-    /// back behind them, perhaps to where the log is cut, and send a snapshot.
-    fn is_late(&self, message: &raft::eraftpb::Message) -> bool {
-        let is_refusal = message.msg_type == MessageType::MsgAppendResponse && message.reject;
-        let progress = self.node.raft.prs().get(message.from);
-        is_refusal && progress.is_some_and(|progress| message.index <= progress.matched)
-    }
-
     /// Takes the snapshot of a raft leader, which a generation of the state engine holds
     /// durably. `message` says what place in the log it is as of, and who is a member
     /// then. Returns whether the store must change to it, once the log has
@@ -255,6 +248,10 @@ impl Core {
         let index = LogIndex(snapshot.get_metadata().index);
         let Ok(mut message) = codec::message_to_raft(message) else { return false };
         if message.to != self.member.0 || self.is_restoring || self.is_gone(message.from) {
+            return false;
+        }
+        if message.term < snapshot.get_metadata().term {
+            // The sender had stepped down when it read its store. No log may be ahead of its term.
             return false;
         }
         message.set_snapshot(snapshot);
@@ -376,6 +373,13 @@ impl Core {
     pub fn last(&self) -> (LogIndex, Term) {
         let log = &self.node.raft.raft_log;
         (LogIndex(log.last_index()), Term(log.last_term()))
+    }
+
+    /// Returns the data of the entries after an applied one, unless the log is cut after it.
+    pub(crate) fn entries_after(&self, applied: LogIndex) -> Option<Vec<Bytes>> {
+        let log = &self.node.raft.raft_log;
+        let entries = log.entries(applied.0 + 1, None, GetEntriesContext::empty(false)).ok()?;
+        Some(entries.into_iter().map(|entry| entry.data).collect())
     }
 
     /// A message to another member was lost, and more would be.
@@ -515,9 +519,6 @@ impl Core {
             changes_members |= committed.change.is_some();
             self.changing.extend(committed.change.map(|change| (committed.index, change)));
             self.committed.push(committed);
-        }
-        if let Some(last) = self.committed.last() {
-            self.node.mut_store().on_handed(last.index.0);
         }
         let mut write = self.write(&mut ready, turn);
         if changes_members {

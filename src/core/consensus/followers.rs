@@ -1,6 +1,6 @@
 //! [`Followers`]: which members answer a raft leader, and how much of the log it keeps for them.
 
-use raft::{Progress, ProgressState, Raft, StateRole};
+use raft::{Progress, ProgressState, Raft, StateRole, eraftpb};
 
 use super::log::Log;
 use kat_proto::ids::MemberId;
@@ -88,4 +88,12 @@ pub(super) fn stranded(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
 /// Whether a member receives the whole store.
 pub(super) fn receives_store(raft: &Raft<Log>) -> bool {
     raft.prs().iter().any(|(_, progress)| progress.state == ProgressState::Snapshot)
+}
+
+/// Whether a follower refused entries that it has accepted since. raft would go
+/// back behind them, perhaps to where the log is cut, and send a snapshot.
+pub(super) fn is_late(raft: &Raft<Log>, message: &eraftpb::Message) -> bool {
+    let is_refusal = message.msg_type == eraftpb::MessageType::MsgAppendResponse && message.reject;
+    let progress = raft.prs().get(message.from);
+    is_refusal && progress.is_some_and(|progress| message.index <= progress.matched)
 }

@@ -5,7 +5,7 @@
 //! the writer calls.
 //!
 //! - Every entry above `persisted` is in the tail, and so is every entry that the
-//!   store was not handed yet.
+//!   store has not applied yet, unless the log had it at the start.
 //! - `cut.0 < tail`'s first index `<= last + 1`.
 
 use std::cell::RefCell;
@@ -49,8 +49,8 @@ pub struct Log {
     tail_bytes: usize,
     last: (u64, u64),
     persisted: u64,
-    /// The last entry that the store was handed.
-    handed: u64,
+    /// The last entry that may leave the tail once it is on disk.
+    released: u64,
     /// The bytes of all entries that the log had at the start, and that were appended since.
     appended_bytes: u64,
     /// What the store has applied, for snapshots.
@@ -117,7 +117,7 @@ impl Log {
             tail_bytes: 0,
             last: cut,
             persisted: cut.0,
-            handed: u64::MAX,
+            released: u64::MAX,
             appended_bytes: 0,
             applied: applied.0,
             fetches: RefCell::default(),
@@ -129,7 +129,7 @@ impl Log {
         }
         log.check(applied)?;
         // Of the entries that are committed later, the tail has what fits.
-        log.handed = log.last.0;
+        log.released = log.last.0;
         // The commit index is written lazily; what is applied was committed.
         log.hard_state.commit = log.hard_state.commit.max(applied.0);
         Ok(log)
@@ -331,16 +331,12 @@ impl Log {
         self.appended_bytes
     }
 
-    /// The store was handed the entries up to `index`.
-    pub(super) fn on_handed(&mut self, index: u64) {
-        self.handed = index;
-        self.shrink_tail();
-    }
-
     /// The store has applied the entries up to `index`. One that a snapshot replaces may
     /// still be behind the snapshot.
     pub(super) fn on_applied(&mut self, index: u64) {
         self.applied = self.applied.max(index);
+        self.released = self.applied;
+        self.shrink_tail();
     }
 
     /// Begins anew behind a snapshot, which holds everything up to a place.
@@ -348,7 +344,7 @@ impl Log {
         self.cut = place;
         self.last = place;
         self.persisted = place.0;
-        self.handed = place.0;
+        self.released = place.0;
         self.applied = self.applied.max(place.0);
         self.tail.clear();
         self.tail_bytes = 0;
@@ -413,7 +409,7 @@ impl Log {
     fn shrink_tail(&mut self) {
         while self.tail_bytes > budget::scaled(TAIL_BYTES_MAX).max(TAIL_BYTES_MAX / 2) {
             match self.tail.front() {
-                Some(entry) if entry.index <= self.persisted.min(self.handed) => {
+                Some(entry) if entry.index <= self.persisted.min(self.released) => {
                     self.tail_bytes -= size(entry);
                     self.tail.pop_front();
                 }

@@ -39,7 +39,7 @@
 //! - The crate drops a ReadIndex request if there is no leader, or if the leader has not committed
 //!   in its term. kat repeats the request on a timer (`replica/reads/rounds.rs`).
 //! - After a late rejection, the crate may set `next_idx` to `matched` or below, which causes a
-//!   needless snapshot. kat drops such rejections (`core.rs`).
+//!   needless snapshot. kat drops such rejections (`followers.rs`).
 //! - The crate reads all unapplied entries before a campaign. kat limits the backlog of the applier
 //!   (`replica/applier.rs`).
 //! - The crate limits the appends in flight by their number only. The transport limits its queues

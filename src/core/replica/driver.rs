@@ -14,6 +14,7 @@ use super::failure::Unavailable;
 use super::inbox::{Input, PROPOSAL_BYTES_MAX, Proposal};
 use super::lag::Lag;
 use super::leases::checkpoints::Checkpoints;
+use super::leases::revocations::revoked_by;
 use super::proposals::batches::{Batch, pack};
 use super::proposals::forwarded::Forwarded;
 use super::reads::rounds::Reads;
@@ -511,7 +512,11 @@ impl Driver {
                 break;
             }
         }
-        let ids: Vec<_> = lessor.take_expired(now, leases).into_iter().map(|id| id.0).collect();
+        // In this order, so that the log or the lessor shows each revocation.
+        let unapplied = self.core.entries_after(self.shared.progress.applied());
+        let Some(revoked) = unapplied.map(revoked_by) else { return };
+        let expired = lessor.take_expired(now, leases).into_iter();
+        let ids: Vec<_> = expired.filter(|id| !revoked.contains(id)).map(|id| id.0).collect();
         if ids.is_empty() {
             // Their clients have revoked them meanwhile.
             return;

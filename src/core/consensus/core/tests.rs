@@ -375,3 +375,101 @@ fn a_follower_acknowledges_nothing_to_a_leader_that_lacks_its_committed_entries(
     core.step(peer::Message { term: 4, ..append(3, 6, 6) });
     assert!(!core.is_forked(), "this leader has the entries");
 }
+
+#[test]
+fn a_snapshot_of_a_later_term_than_its_message_is_refused() {
+    let (mut core, _) = core(&[ME, OTHER], &[]);
+    assert!(!core.restore(peer::Message { term: 1, ..store(20) }, 1));
+    assert_eq!(core.last(), (LogIndex(1), Term(1)));
+    assert!(core.restore(store(20), 2));
+}
+
+#[test]
+fn a_member_campaigns_after_a_cut_that_precedes_the_report_of_its_applier() {
+    let (mut core, engine) = core(&[ME, OTHER], &[]);
+    core.step(append(2, 9, 9));
+    let writes = core.turn().writes;
+    core.on_persisted(&persist(&*engine, writes));
+    core.turn();
+    [5, 7].into_iter().for_each(|index| core.on_durable(LogIndex(index), u64::MAX));
+    assert_eq!(core.node.store().cut(), 5);
+    core.campaign();
+    assert_eq!(core.node.raft.state, StateRole::PreCandidate);
+}
+
+/// A follower whose leader has committed its own removal as entry 2, which is not applied yet.
+fn follower_of_removed_leader() -> (Core, Arc<Memory>) {
+    let (mut core, engine) = core(&[ME, OTHER], &[]);
+    let mut message = append(2, 3, 2);
+    message.entries[0].data = Change::Leave(OTHER).encode().into();
+    message.entries[0].set_type(peer::EntryType::ConfChangeV2);
+    core.step(message);
+    work(&mut core, &engine);
+    (core, engine)
+}
+
+#[test]
+fn a_change_that_a_snapshot_has_overtaken_does_not_change_its_members() {
+    let (mut core, _) = follower_of_removed_leader();
+    assert!(core.restore(store(20), 1));
+    core.on_changed(LogIndex(2), true);
+    assert!(!core.is_sole_voter());
+}
+
+#[test]
+fn a_new_sole_voter_answers_no_read_before_it_has_committed_in_its_term() {
+    let (mut core, engine) = follower_of_removed_leader();
+    core.on_changed(LogIndex(2), true);
+    core.campaign();
+    core.read_index(1);
+    let turn = core.turn();
+    assert!(core.role().is_leader && turn.reads.is_empty(), "entry 3 may be acknowledged");
+    core.on_persisted(&persist(&*engine, turn.writes));
+    core.read_index(2);
+    assert_eq!(core.turn().reads[0].index, LogIndex(4));
+}
+
+/// A leader of two voters that has committed a change as entry 3, which is not applied yet.
+fn leader_with(change: Change) -> Core {
+    let mut core = leader(2);
+    let engine = core.node.store().engine();
+    assert!(core.propose_change(change, vec![1]));
+    for _ in 0..3 {
+        let writes = core.turn().writes;
+        core.on_persisted(&persist(&*engine, writes));
+        core.step(answer(&core, peer::MessageType::MsgAppendResponse, 3, false));
+    }
+    assert_eq!(core.role().commit, LogIndex(3));
+    core
+}
+
+#[test]
+fn no_change_is_proposed_before_raft_has_the_members_of_the_last_one() {
+    let mut core = leader_with(Change::Vote(MemberId(9)));
+    core.on_applied(LogIndex(3));
+    assert!(!core.may_change());
+    core.on_changed(LogIndex(3), true);
+    assert!(core.may_change());
+}
+
+#[test]
+fn a_removed_leader_answers_no_read() {
+    let mut core = leader_with(Change::Leave(ME));
+    core.read_index(1);
+    core.on_changed(LogIndex(3), true);
+    core.read_index(2);
+    assert!(core.turn().reads.is_empty());
+}
+
+#[test]
+fn a_late_heartbeat_response_confirms_no_later_read() {
+    let mut core = leader(3);
+    core.read_index(1);
+    let context = core.turn().messages.pop().unwrap().context;
+    let response = answer(&core, peer::MessageType::MsgHeartbeatResponse, 0, false);
+    core.step(peer::Message { context: context.clone(), ..response.clone() });
+    assert_eq!(core.turn().reads.len(), 1);
+    core.read_index(2);
+    core.step(peer::Message { context, from: 3, ..response });
+    assert!(core.turn().reads.is_empty());
+}

@@ -357,3 +357,101 @@ fn a_long_entry_reports_its_steps() {
     member.work(Vec::new());
     assert!(replica.reader().steps() >= before + 5);
 }
+
+#[test]
+fn an_expiry_does_not_end_a_later_lease_with_the_same_id() {
+    let grant = |id, ttl| Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl });
+    for (is_compatible, is_committed) in [(false, false), (false, true), (true, true)] {
+        let (disk, clock) = (Disk::of(1), Arc::new(Pushed::default()));
+        if is_compatible {
+            store::stock::begin_compatible(&*disk.states.open(0).unwrap());
+        }
+        let parts = open(disk.engines(), clock.clone(), &options()).unwrap();
+        let mut member = Stepped { disk, clock, parts, applies: true, committed: Vec::new() };
+        let replica = member.replica();
+        let _first = [7, 8].map(|id| submit(&replica, grant(id, 5)));
+        member.work(Vec::new());
+        assert_eq!(replica.lease_count(), 2);
+        let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 });
+        let _second = [revoke, grant(7, 600)].map(|request| submit(&replica, request));
+        member.applies = false;
+        if is_committed {
+            member.work(Vec::new());
+        }
+        member.clock.run(&replica, Duration::from_secs(6));
+        member.work(Vec::new());
+        member.applies = true;
+        member.work(Vec::new());
+        let left: Vec<_> = replica.reader().leases().iter().map(|it| (it.0.0, it.1)).collect();
+        assert_eq!(left, [(7, 600)], "compatible: {is_compatible}, committed: {is_committed}");
+    }
+}
+
+#[test]
+fn grants_end_before_a_role_is_too_large_for_a_snapshot() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    let mut change = |change| {
+        let request = Request::Accounts(kat_proto::kat::log::Accounts { change: Some(change) });
+        let outcome = replica.submit(&store::Caller::default(), request)?;
+        member.work(Vec::new());
+        outcome.now_or_never().unwrap().unwrap()
+    };
+    change(store::AccountChange::RoleAdd(pb::AuthRoleAddRequest { name: "a".into() })).unwrap();
+    let refused = (1..10).find_map(|number| {
+        let key = vec![number; 2 << 20].into();
+        let perm = Some(kat_proto::authpb::Permission { key, ..Default::default() });
+        let grant = pb::AuthRoleGrantPermissionRequest { name: "a".into(), perm };
+        Some((number, change(store::AccountChange::RoleGrantPermission(grant)).err()?))
+    });
+    assert_eq!(refused, Some((8, crate::replica::Failure::TooLarge)));
+}
+
+/// Gives a follower the leader's store, and returns it as the applier gets it.
+fn send_store(leader: &Stepped, follower: &mut Stepped) -> Restored {
+    let mut stream = Vec::new();
+    leader.replica().reader().write_stream(&mut stream).unwrap();
+    let r#type = MessageType::MsgSnapshot.into();
+    let message = Message { r#type, from: 2, to: 1, term: 9, ..Message::default() };
+    let Parts { replica, inbox, driver, .. } = &mut follower.parts;
+    drop(replica.install(replica.import(message, &*stream).unwrap()));
+    let writes = driver.turn(inbox.take_all(), Duration::ZERO).writes;
+    let persisted = Input::Persisted(persist(&*follower.disk.log, writes));
+    driver.turn(vec![persisted], Duration::ZERO).restored.unwrap()
+}
+
+#[test]
+fn a_second_snapshot_may_arrive_before_the_first_is_applied() {
+    let (mut leader, mut follower) = (Stepped::of(3), Stepped::of(3));
+    leader.lead();
+    let stores = ["a", "b"].map(|key| {
+        drop(submit(&leader.replica(), put(key, 1)));
+        leader.pass(2, follow);
+        send_store(&leader, &mut follower)
+    });
+    for (generation, store) in (0..).zip(stores) {
+        // The flusher does this at any time.
+        follower.disk.states.retain(generation);
+        follower.parts.applier.replace(store);
+    }
+    assert_eq!(follower.replica().status().applied, leader.replica().status().applied);
+    follower.disk.crash();
+    let parts = open(follower.disk.engines(), follower.clock, &options()).unwrap();
+    assert_eq!(count(&parts.replica), 2);
+}
+
+#[test]
+fn the_wait_for_a_physical_compaction_ends_after_a_snapshot() {
+    let (mut leader, mut follower) = (Stepped::of(3), Stepped::of(3));
+    leader.lead();
+    let compact = pb::CompactionRequest { revision: 1, physical: true };
+    drop(submit(&leader.replica(), Request::Compact(compact)));
+    leader.pass(2, follow);
+    let replica = follower.replica();
+    let mut purged = Box::pin(replica.purged(1));
+    assert!(purged.as_mut().now_or_never().is_none());
+    let store = send_store(&leader, &mut follower);
+    follower.parts.applier.replace(store);
+    follower.parts.applier.maybe_purge();
+    assert!(purged.now_or_never().is_some());
+}

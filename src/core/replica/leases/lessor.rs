@@ -19,7 +19,7 @@ use crate::store::{Checkpoint, LeaseChange};
 use kat_proto::ids::{LeaseId, Term};
 
 /// When an expired lease that still exists is handed out again: its revocation
-/// may have been lost, and one too many does no harm.
+/// may have been lost or refused.
 const HAND_OUT_AGAIN: Duration = Duration::from_secs(3);
 
 /// Leases with a TTL up to this get no checkpoints, and longer ones at least this often, as in

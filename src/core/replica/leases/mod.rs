@@ -5,4 +5,5 @@
 
 pub(super) mod checkpoints;
 pub(super) mod lessor;
+pub(super) mod revocations;
 pub(super) mod time;

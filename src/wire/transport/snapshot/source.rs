@@ -86,7 +86,39 @@ fn write(reader: &Reader, form: Form, send: impl FnMut(Bytes) -> io::Result<()>)
                 put(&message, &mut splitter.chunk);
                 splitter
             });
+            let place = message.snapshot.and_then(|snapshot| snapshot.metadata);
+            if place.is_some_and(|place| message.term < place.term) {
+                // Stock etcd would install it, and its log would be ahead of its term.
+                return Err(io::Error::other("the store has entries of a later leader"));
+            }
             written?.flush()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use kat_core::replica::stock::in_memory::begin_compatible;
+    use kat_core::replica::{NoPeers, found_in_memory, start_in_memory};
+    use kat_proto::etcdserverpb::Member;
+    use kat_proto::ids::MemberId;
+
+    #[tokio::test]
+    async fn stock_etcd_gets_no_store_of_a_later_term_than_its_message() {
+        let engines = found_in_memory(MemberId(1), vec![Member { id: 1, ..Member::default() }]);
+        begin_compatible(&engines);
+        let running = start_in_memory(engines, Arc::new(NoPeers));
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        let term = replica.status().term.0;
+        let is_sent = |term| {
+            let form = Form::Etcd(Message { term, ..Message::default() });
+            write(replica.reader(), form, |_| Ok(())).is_ok()
+        };
+        assert_eq!([term - 1, term].map(is_sent), [false, true]);
+        running.stop();
     }
 }

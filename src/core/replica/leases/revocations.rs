@@ -1,0 +1,49 @@
+//! Finds the leases that log entries revoke, without decoding their other commands.
+//!
+//! An expiry names only the id of its lease, and a client may revoke a lease and grant that id
+//! again. So the leader proposes no expiry after a revocation that it has not applied yet: the
+//! expiry would end the new lease.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::store::stock::is_etcd_entry;
+use kat_proto::etcdserverpb::LeaseRevokeRequest;
+use kat_proto::ids::LeaseId;
+
+/// Returns the leases that entries revoke, in kat's form or in etcd's.
+pub(in crate::replica) fn revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
+    let mut requests = Vec::new();
+    for data in entries {
+        if is_etcd_entry(&data) {
+            requests.extend(EtcdEntry::decode(data).unwrap_or_default().revoke);
+        } else {
+            let commands = Entry::decode(data).unwrap_or_default().commands;
+            requests.extend(commands.into_iter().filter_map(|command| command.revoke));
+        }
+    }
+    requests.into_iter().map(|request| LeaseId(request.id)).collect()
+}
+
+/// A part of `kat.log.Entry`.
+#[derive(Message)]
+struct Entry {
+    #[prost(message, repeated, tag = "2")]
+    commands: Vec<Command>,
+}
+
+/// A part of `kat.log.Command`.
+#[derive(Message)]
+struct Command {
+    #[prost(message, optional, tag = "15")]
+    revoke: Option<LeaseRevokeRequest>,
+}
+
+/// A part of `kat.etcd_log.Entry`.
+#[derive(Message)]
+struct EtcdEntry {
+    #[prost(message, optional, tag = "9")]
+    revoke: Option<LeaseRevokeRequest>,
+}
