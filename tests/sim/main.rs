@@ -9,6 +9,7 @@
 //! | the size of a StatefulSet | `world/sizes.rs` |
 //! | the archive: its writer, retention and restore | `archive/`, a world of its own |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
+//! | answers against a naive model | `models/`, and its client in `auditors/` |
 //! | a change of members | `operator.rs` |
 //! | a seed that once failed | add it to `REGRESSIONS` below |
 //!
@@ -34,10 +35,12 @@
 
 mod archive;
 mod audience;
+mod auditors;
 mod checkers;
 mod clock;
 mod disk;
 mod member;
+mod models;
 mod network;
 mod operator;
 mod plan;
@@ -58,6 +61,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use plan::Scenario;
+use rng::Rng;
 use sum::Sum;
 use trace::Trace;
 use world::run;
@@ -197,6 +201,7 @@ fn no_seed_violates_a_property() {
     assert!(all.answers > 200 * seeds && all.leaders as u64 > 2 * seeds, "{all:?}");
     assert!(all.crashes as u64 > 4 * seeds && all.compressed as u64 >= seeds / 5, "{all:?}");
     assert!(all.moves as u64 > seeds && all.snapshots as u64 > seeds, "{all:?}");
+    assert!(all.audited >= 20 * (seeds / 4), "{all:?}");
     assert!(all.swaps as u64 >= seeds / 10 && all.finished as u64 >= seeds / 20, "{all:?}");
 }
 

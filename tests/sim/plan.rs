@@ -84,6 +84,8 @@ pub struct Plan {
     pub migrates: bool,
     /// Whether clients write large values, and the cluster gets the newest format meanwhile.
     pub converts: bool,
+    /// Whether the clients of `auditors/` run.
+    pub audits: bool,
     /// Whether a row of a store may change. Otherwise etcd's corruption check runs, and must raise
     /// no alarm.
     pub changes_rows: bool,
@@ -128,6 +130,7 @@ impl Plan {
             // No seed of the regressions is among these.
             migrates: seed % 5 == 2,
             converts: seed % 5 != 2 && seed % 4 == 3,
+            audits: false,
             changes_rows: !seed.is_multiple_of(3),
             acts_on_stalls: true,
         }
@@ -151,7 +154,8 @@ impl Plan {
     /// Adapts the plan to a scenario.
     pub fn of(self, scenario: Scenario, seed: u64) -> Plan {
         match scenario {
-            Scenario::Faults => self,
+            // These seeds convert or migrate, and no seed of the regressions is among them.
+            Scenario::Faults => Plan { audits: seed % 4 == 3, ..self },
             Scenario::FaultsWithoutWatchdog => Plan { acts_on_stalls: false, ..self },
             Scenario::StallsWithoutWatchdog => {
                 Plan { acts_on_stalls: false, ..self.of(Scenario::Stalls, seed) }

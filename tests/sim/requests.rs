@@ -62,9 +62,9 @@ pub fn delete(key: &[u8]) -> Request {
     })
 }
 
-/// A put, if the key holds `from`; else a look at what it holds.
-pub fn swap(key: &[u8], from: Option<Value>, to: Value) -> Request {
-    let (target, union) = match from {
+/// A txn without operations, which succeeds if the key holds this value.
+pub fn compare(key: &[u8], expected: Option<Value>) -> TxnRequest {
+    let (target, union) = match expected {
         Some(value) => (CompareTarget::Value, TargetUnion::Value(text(value).into())),
         None => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
     };
@@ -75,12 +75,17 @@ pub fn swap(key: &[u8], from: Option<Value>, to: Value) -> Request {
         target_union: Some(union),
         ..Compare::default()
     };
+    TxnRequest { compare: vec![compare], ..TxnRequest::default() }
+}
+
+/// A put, if the key holds `from`; else a look at what it holds.
+pub fn swap(key: &[u8], from: Option<Value>, to: Value) -> TxnRequest {
     let look = request_op::Request::RequestRange(range_request(key));
-    Request::Txn(TxnRequest {
-        compare: vec![compare],
+    TxnRequest {
         success: vec![put_op(key, to)],
         failure: vec![RequestOp { request: Some(look) }],
-    })
+        ..compare(key, from)
+    }
 }
 
 /// Both keys of the pair at once.
@@ -134,7 +139,8 @@ pub fn seen_by_txn(response: &TxnResponse) -> Option<Value> {
     }
 }
 
-fn range(reader: &Reader, request: &RangeRequest) -> Result<RangeResponse, String> {
+/// Reads a range that the store must not refuse.
+pub fn range(reader: &Reader, request: &RangeRequest) -> Result<RangeResponse, String> {
     reader.range(request).map_err(|why| format!("a read was refused: {why}"))
 }
 
@@ -142,6 +148,18 @@ fn range(reader: &Reader, request: &RangeRequest) -> Result<RangeResponse, Strin
 pub fn read(reader: &Reader, key: &[u8]) -> Result<(i64, Option<Value>), String> {
     let response = range(reader, &range_request(key))?;
     Ok((stands_at(response.header.as_ref()), response.kvs.first().map(held)))
+}
+
+/// Checks that a txn without operations agrees with a get on the same store.
+pub fn check_compare(reader: &Reader, key: &[u8], txn: &TxnRequest) -> Result<(), String> {
+    let (revision, value) = read(reader, key)?;
+    let holds = txn.compare.is_empty() || *txn == compare(key, value);
+    match reader.txn(txn) {
+        Ok(found) if (found.succeeded, stands_at(found.header.as_ref())) == (holds, revision) => {
+            Ok(())
+        }
+        other => Err(format!("{txn:?} on {value:?} at revision {revision}: {other:?}")),
+    }
 }
 
 /// Tells whether a key exists, and is older than the last write.

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 pub struct Sum {
     /// Answers that clients were given.
     pub answers: u64,
+    /// Answers that were compared with a model.
+    pub audited: u64,
     /// Acknowledged changes.
     pub changes: usize,
     /// Entries of the log.
@@ -33,6 +35,7 @@ impl Sum {
     /// Adds what happened in another run.
     pub fn add(&mut self, other: &Sum) {
         self.answers += other.answers;
+        self.audited += other.audited;
         self.changes += other.changes;
         self.entries += other.entries;
         self.leaders += other.leaders;

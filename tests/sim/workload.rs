@@ -4,13 +4,17 @@
 //! Most operations are on a few registers. The clients know the last value that one of them
 //! read, so that some swaps succeed. The other operations are pairs of keys in one txn,
 //! leases with keys, which are renewed, and compactions.
+//!
+//! Some reads of a register are txns without operations. They wait only if the store calls them
+//! linearizable, as in the KV service, and the checkers get the value that they were decided on.
 
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use kat_core::replica::{Failure, Flow, Outcome};
-use kat_core::store::{Caller, Reader, Rejection, Reply};
+use kat_core::store::{Caller, Operation, Reader, Rejection, Reply};
+use kat_proto::etcdserverpb::TxnRequest;
 use kat_proto::ids::LeaseId;
 use kat_proto::kat::log::command::Request;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
@@ -48,6 +52,8 @@ struct Client {
 struct Task {
     member: usize,
     what: What,
+    /// The txn without operations that stands in for a get.
+    compare: Option<TxnRequest>,
     waits: Waits,
     begun: Duration,
     /// No answer may be older.
@@ -160,6 +166,8 @@ impl Workload {
         let Some(replica) = replica else { return };
         let what = self.choose(at, record);
         let (floor, deadline) = (record.order.floor(), now + TIMINGS.request_timeout * 2);
+        let compare = self.maybe_compare(&what, record);
+        let is_local = |txn| !replica.reader().estimate(Operation::Txn(txn)).is_linearizable;
         let waits = match (self.request(at, &what, now, record), &what) {
             (Some(request), _) if self.uses_admission && at % 3 != 2 => {
                 // The default flow is also that of the greedy client, so its writes have to wait.
@@ -177,13 +185,27 @@ impl Workload {
                 let (replica, lease) = (replica.clone(), *lease);
                 Waits::Renewal(async move { replica.keep_alive(lease).await }.boxed())
             }
+            (None, _) if compare.as_ref().is_some_and(is_local) => {
+                Waits::Read(async { true }.boxed())
+            }
             (None, _) => {
                 let replica = replica.clone();
                 Waits::Read(async move { replica.linearize().await.is_ok() }.boxed())
             }
         };
         record.trace.note(now, || format!("client {at} at {} {what:?}", members[member].id()));
-        self.clients[at].task = Some(Task { member, what, waits, begun: now, floor, deadline });
+        self.clients[at].task =
+            Some(Task { member, what, compare, waits, begun: now, floor, deadline });
+    }
+
+    /// Turns some gets into txns. It draws no number, so each seed keeps its history.
+    fn maybe_compare(&self, what: &What, record: &Record) -> Option<TxnRequest> {
+        let What::Register(key, Call::Get, _) = what else { return None };
+        match self.count % 8 {
+            0 => Some(TxnRequest::default()),
+            1 | 2 => Some(requests::compare(key, record.last_seen(key))),
+            _ => None,
+        }
     }
 
     fn choose(&mut self, at: usize, record: &mut Record) -> What {
@@ -233,7 +255,9 @@ impl Workload {
             What::Register(_, Call::Get, _) | What::GetPair | What::Renew(_) => None,
             What::Register(key, Call::Put(value), _) => Some(requests::put(key, *value, None)),
             What::Register(key, Call::Delete, _) => Some(requests::delete(key)),
-            What::Register(key, Call::Swap(from, to), _) => Some(requests::swap(key, *from, *to)),
+            What::Register(key, Call::Swap(from, to), _) => {
+                Some(Request::Txn(requests::swap(key, *from, *to)))
+            }
             What::PutPair(value) => Some(requests::put_pair(*value)),
             What::Grant(id) => {
                 let ttl = self.rng.between(2, 9);
@@ -276,7 +300,7 @@ impl Workload {
                 Some(Answer::Done)
             }
             Progress::Ended(outcome) => learn(&task.what, task.floor, outcome, record)?,
-            Progress::Readable => Some(read(&task.what, task.floor, reader, record)?),
+            Progress::Readable => Some(read(&task, reader, record)?),
         };
         record.trace.note(now, || format!("client {at} {:?} {answer:?}", task.what));
         let client = &mut self.clients[at];
@@ -365,8 +389,9 @@ fn learn(
 }
 
 /// Reads from the store of the member, which is recent enough by now.
-fn read(what: &What, floor: i64, reader: &Reader, record: &mut Record) -> Result<Answer, String> {
-    let What::Register(key, ..) = what else {
+fn read(task: &Task, reader: &Reader, record: &mut Record) -> Result<Answer, String> {
+    let floor = task.floor;
+    let What::Register(key, ..) = &task.what else {
         let (revision, pair) = requests::read_pair(reader)?;
         record.order.on_answer(floor, revision, false)?;
         return match pair[..] {
@@ -375,6 +400,9 @@ fn read(what: &What, floor: i64, reader: &Reader, record: &mut Record) -> Result
             _ => Err(format!("half of a txn was seen: {pair:?}")),
         };
     };
+    if let Some(txn) = &task.compare {
+        requests::check_compare(reader, key, txn)?;
+    }
     let (revision, saw) = requests::read(reader, key)?;
     record.on_read(key, floor, revision, saw)?;
     Ok(Answer::Saw(saw))

@@ -24,6 +24,7 @@ use self::accidents::Accident;
 use self::repairs::Repairs;
 use self::sizes::{NO_QUORUM, Pods};
 use crate::audience::Audience;
+use crate::auditors::Session;
 use crate::member::Member;
 use crate::network::{self, Network};
 use crate::operator::{NEVER_STARTS, Operator};
@@ -73,6 +74,7 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
             .filter(|it| it.stored_bytes() < it.sizes().in_use.unsigned_abs())
             .count(),
         answers: world.workload.answered(),
+        audited: world.auditors.iter().map(|it| it.answers).sum(),
         changes: record.kept.len(),
         entries: record.agreement.entries(),
         leaders: record.agreement.leaders(),
@@ -107,6 +109,7 @@ struct World {
     repairs: Repairs,
     pods: Pods,
     audience: Audience,
+    auditors: Vec<Session>,
     record: Record,
     crashes: usize,
     snapshots: usize,
@@ -146,6 +149,7 @@ impl World {
             repairs: Repairs::default(),
             pods: Pods::default(),
             audience: Audience::new(rng.fork()),
+            auditors: if plan.audits { Session::all(Rng::new(!seed)) } else { Vec::new() },
             fates: vec![Fate::default(); members.len()],
             membership: Default::default(),
             listed: Default::default(),
@@ -175,6 +179,7 @@ impl World {
         self.operator.end();
         self.until("a change of members has no end", &|world| world.operator.is_idle())?;
         self.workload.end();
+        self.auditors.iter_mut().for_each(Session::end);
         self.until("an answer does not come", &|world| world.workload.is_idle())?;
         // A message from the time of trouble may still change the raft leader.
         let over = self.record.leases.over_by(self.now + self.plan.late_max);
@@ -248,6 +253,7 @@ impl World {
             self.step_repairs()?;
         }
         self.workload.step(self.now, &self.members, &mut self.record)?;
+        self.auditors.iter_mut().try_for_each(|it| it.step(self.now, &self.members))?;
         let (_, membership) = &self.membership;
         let (members, lost) = (&self.members, &self.lost);
         self.operator.step(self.now, members, membership, lost, &mut self.record)?;
@@ -526,6 +532,7 @@ impl World {
         self.workload.on_crash(at);
         self.operator.on_crash(at);
         self.audience.on_crash(at);
+        self.auditors.iter_mut().for_each(|it| it.on_crash(at));
         self.record.leases.on_crash(id);
         for sender in self.members[at].crash() {
             if let Some(sender) = self.place_of(sender.0) {

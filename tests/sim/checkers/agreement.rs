@@ -92,8 +92,10 @@ impl Agreement {
 fn describe(reader: &Reader) -> String {
     let mut leases = reader.leases();
     leases.sort();
+    let roles: Vec<_> = reader.roles().iter().map(|role| reader.permissions_of(role)).collect();
     format!(
-        "revision {} compacted {} hash {:?} leases {leases:?} members {:?} alarms {:?}",
+        "revision {} compacted {} hash {:?} leases {leases:?} members {:?} alarms {:?} \
+         roles {roles:?}",
         reader.revision(),
         reader.compact_revision(),
         reader.hash_kv(0).map(|hashed| hashed.hash),

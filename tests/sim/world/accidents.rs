@@ -9,7 +9,7 @@ use std::time::Duration;
 use kat_core::consensus::Log;
 use kat_core::replica::repair::Fault;
 use kat_core::replica::{History, Identity, Replica};
-use kat_core::store::{Caller, Genesis, Reader, Store};
+use kat_core::store::{Caller, Genesis, Reader, Request, Store};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_upkeep::{Host as _, Place};
@@ -143,7 +143,9 @@ impl World {
         let rooms = [Room::OneStore, Room::Full, Room::ReadOnly];
         let room = rooms.get(self.rng.place(10)).copied().unwrap_or(Room::Plenty);
         let (machine, replica) = (site.machine.clone(), self.members[at].replica());
-        replica.map(|it| it.submit(&Caller::default(), requests::swap(row::KEY, None, RIGHT)));
+        replica.map(|it| {
+            it.submit(&Caller::default(), Request::Txn(requests::swap(row::KEY, None, RIGHT)))
+        });
         match accident {
             Accident::Greedy => site.process.as_ref()?.overload(),
             Accident::EarlierCluster => {
