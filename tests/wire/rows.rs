@@ -20,7 +20,7 @@ pub(crate) fn is_test(path: &str) -> bool {
 }
 
 /// The tables of `rows.md`: their headings, and their rows of two cells.
-fn tables(text: &str) -> Vec<(&str, Vec<(&str, &str)>)> {
+pub(crate) fn tables(text: &str) -> Vec<(&str, Vec<(&str, &str)>)> {
     let table = |section| {
         let lines = str::lines(section);
         let rows = lines.filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));

@@ -402,3 +402,25 @@ fn the_hash_behind_a_snapshot_is_compared() {
     let why = "store: bad snapshot: its content does not match its hash";
     assert_eq!(verify(&file), Err(why.to_owned()));
 }
+
+#[test]
+fn an_unfinished_compaction_at_zero_survives_a_restart_and_a_snapshot() {
+    let mut fixture = filled(1);
+    fixture.one(compact(0)).unwrap();
+    let reopened = Store::open(fixture.engine.clone(), &Options::default()).unwrap();
+    assert_eq!(reopened.reader().compact_revision(), 0);
+    check_import(&reopened.reader(), Arc::new(Memory::new(ENGINE)), ClusterId(1));
+}
+
+#[test]
+fn the_revision_survives_a_restart_after_each_slice_of_a_purge() {
+    let options = Options { compaction_rows: 1, ..Options::default() };
+    let mut fixture = Fixture::new(&options);
+    fixture.apply(vec![put("a", "1"), put("a", "2"), delete("a"), compact(4)]);
+    let mut has_more = true;
+    while has_more {
+        has_more = fixture.store.purge();
+        let reopened = Store::open(fixture.engine.clone(), &options).unwrap().reader();
+        assert_eq!((reopened.revision(), reopened.compact_revision()), (4, 4));
+    }
+}

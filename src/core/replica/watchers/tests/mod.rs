@@ -8,6 +8,7 @@
 mod cold;
 mod joins;
 mod large;
+mod order;
 mod random;
 mod rights;
 mod rules;
