@@ -43,6 +43,7 @@ table! {
     LEASE_TTL_TOO_LARGE = OutOfRange "too large lease TTL";
     NO_SPACE = ResourceExhausted "mvcc: database space exceeded";
     TOO_MANY_REQUESTS = Unknown "too many requests";
+    KEY_RELEASED = Unknown "the key of this lease was released while the call waited";
     LEASE_NOT_FOUND = NotFound "requested lease not found";
     MEMBER_NOT_FOUND = NotFound "member not found";
     LEASE_EXISTS = FailedPrecondition "lease already exists";

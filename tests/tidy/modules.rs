@@ -42,7 +42,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "grpc",
             "services",
             "member",
-            "load metrics",
+            "contenders load metrics",
             "memory",
             "status",
             "options",

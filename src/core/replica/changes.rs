@@ -12,15 +12,14 @@
 //! change too, and checks again. So a change applies to exactly the members that it was checked on.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::time::Duration;
 
+use super::change_check::ChangeCheck;
 use super::failure::Unavailable;
 use super::inbox::Proposal;
 use super::shared::Shared;
 use crate::consensus::{Change, Committed, Core, Role};
-use crate::store::Membership;
-use kat_proto::etcdserverpb::Member;
+use crate::store::{GRANTS_FORMAT, Membership};
 use kat_proto::ids::{LogIndex, Term};
 
 /// Changes of other members' callers that wait here; one beyond is dropped, and its
@@ -28,18 +27,6 @@ use kat_proto::ids::{LogIndex, Term};
 const FORWARDED_MAX: usize = 256;
 /// How long the log may take for a change before it is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-
-/// The precondition of a change: a predicate on the member list. The driver runs it, so it must
-/// not block.
-pub(super) struct ChangeCheck(pub(super) Box<Predicate>);
-
-type Predicate = dyn Fn(&[Member]) -> bool + Send + Sync;
-
-impl fmt::Debug for ChangeCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ChangeCheck")
-    }
-}
 
 /// Changes that wait, the first of them perhaps proposed.
 #[derive(Default)]
@@ -63,6 +50,9 @@ struct Waiting {
     check: Option<ChangeCheck>,
     /// The last attempt of the caller's member.
     attempt: Option<Attempt>,
+    /// Whether an attempt may take effect although another change came first: it went to a leader
+    /// that may run etcd or kat 0.5.0, or it may be in a snapshot.
+    is_in_doubt: bool,
 }
 
 /// One proposal of a change.
@@ -81,7 +71,14 @@ impl Changes {
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
         let (count, check) = (Some(proposal.count), proposal.check.take());
         let entry = proposal.into_entry();
-        self.waiting.push_back(Waiting { change, entry, count, check, attempt: None });
+        self.waiting.push_back(Waiting {
+            change,
+            entry,
+            count,
+            check,
+            attempt: None,
+            is_in_doubt: false,
+        });
     }
 
     /// Proposes the end of a migration, if this member leads these members and no change of them
@@ -118,7 +115,14 @@ impl Changes {
         let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
         if !is_own && self.waiting.len() < FORWARDED_MAX {
             let change = Some(change);
-            self.waiting.push_back(Waiting { change, entry, count: None, check: None, attempt });
+            self.waiting.push_back(Waiting {
+                change,
+                entry,
+                count: None,
+                check: None,
+                attempt,
+                is_in_doubt: false,
+            });
         }
     }
 
@@ -139,6 +143,7 @@ impl Changes {
     fn skip_to(&mut self, index: LogIndex) {
         if self.committed < index {
             (self.committed, self.last_change) = (index, index);
+            self.waiting.iter_mut().for_each(|it| it.is_in_doubt |= it.attempt.is_some());
         }
     }
 
@@ -156,13 +161,15 @@ impl Changes {
             return;
         }
         while let Some(next) = self.waiting.front_mut() {
-            // Only this attempt can still be committed.
+            // The leader drops an attempt that was checked before the last change.
             let open = next.attempt.filter(|it| self.last_change <= it.checked_at);
             if open.is_some_and(|it| it.term == Some(role.term) && now < it.deadline) {
                 return;
             }
             if next.check.as_ref().is_some_and(|check| !check.0(&shared.reader.members())) {
-                let why = open.map_or(Unavailable::LeaderChanged, |_| Unavailable::TimedOut);
+                let may_apply = open.is_some() || next.is_in_doubt;
+                let why =
+                    if may_apply { Unavailable::TimedOut } else { Unavailable::LeaderChanged };
                 shared.pending.fail(next.count.as_slice(), why);
                 self.waiting.pop_front();
                 continue;
@@ -177,6 +184,7 @@ impl Changes {
             };
             let (term, deadline) = (Some(role.term), now + RETRY_AFTER);
             next.attempt = Some(Attempt { checked_at: applied, term, deadline });
+            next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
             if let (false, Some(count)) = (is_taken, next.count) {
                 shared.counters.proposals_failed.inc();
                 shared.pending.fail(&[count], Unavailable::Overloaded);

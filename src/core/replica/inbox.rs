@@ -24,7 +24,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 
-use super::changes::ChangeCheck;
+use super::change_check::ChangeCheck;
 use super::failure::Unavailable;
 use super::received::Received;
 use crate::budget;
@@ -52,7 +52,6 @@ const GATHER_MAX: Duration = Duration::from_millis(3);
 
 /// What the driver takes.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "messages are moved once; calls come as lists")]
 pub enum Input {
     /// From another member.
     Message(peer::Message),

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::changes::ChangeCheck;
+use super::change_check::ChangeCheck;
 use super::failure::{Failure, Outcome, Unavailable};
 use super::inbox::{Input, Proposal};
 use super::replica::Replica;

@@ -36,6 +36,7 @@
 //! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
 
 mod applier;
+mod change_check;
 mod changes;
 mod clock;
 mod compactor;

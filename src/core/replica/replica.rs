@@ -311,23 +311,22 @@ impl Replica {
         Ok(ttl)
     }
 
-    /// Repeats, on the raft leader, the permission check of a renewal. `caller` has the auth
-    /// revision of the member that checked first, or 0 if authentication was off there.
+    /// Whether a user may renew a lease, by the raft leader's state.
     ///
     /// # Errors
     /// This member does not lead.
     #[doc(hidden)]
-    pub async fn may_renew(&self, caller: &Caller, id: LeaseId) -> Result<bool, Failure> {
+    pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
         let (shared, reader) = (&self.shared, self.reader());
         self.keep_clock().await?;
         if !reader.is_auth_on() {
             return Ok(true);
         }
-        // A slow applier must not cost a client its lease.
-        let left = shared.lessor.remaining(id, shared.now()).map_or(LEASE_PATIENCE, |it| it.left);
-        self.applied_within(self.status().commit, LEASE_PATIENCE.min(left / 4)).await.ok();
-        Ok(caller.auth_revision == reader.auth_revision()
-            && reader.may_use(caller, id, Access::Write).is_ok())
+        // The wait is short, because a slow applier must not cost a client its lease.
+        self.applied_within(self.status().commit, shared.timings.heartbeat).await.ok();
+        let (user, auth_revision) = (user.to_owned(), reader.auth_revision());
+        let caller = Caller { user, auth_revision, is_agent: false };
+        Ok(reader.may_use(&caller, id, Access::Write).is_ok())
     }
 
     async fn renew(&self, id: LeaseId) -> Result<i64, Failure> {

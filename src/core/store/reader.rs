@@ -253,6 +253,12 @@ impl Reader {
         ids.iter().map(|id| state.leases.size(*id).0).collect()
     }
 
+    /// Whether a lease exists.
+    #[doc(hidden)]
+    pub fn has_lease(&self, id: LeaseId) -> bool {
+        self.shared().state.read().leases.exists(id)
+    }
+
     /// One lease. Its keys are read in slices, so that writers need not wait for all of them:
     /// what is attached or detached meanwhile may be in the list or not.
     pub fn lease(&self, id: LeaseId) -> Option<LeaseView> {

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use crate::api::blocking::run_blocking;
 use crate::api::client::{Audience, Credentials};
+use crate::api::contenders::Contenders;
 use crate::api::load::slow_lines::SlowLines;
 use crate::api::memory::budget::{Budget, Share};
 use crate::api::memory::pool::Pool;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
-use crate::api::services::contenders::Contenders;
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::transport::Transport;

@@ -13,7 +13,7 @@
 //! to a remote cluster.
 //!
 //! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
-//! `load/` counts them by client and prefix,
+//! `load/` counts them by client and prefix, `contenders.rs` counts the open calls for each lock,
 //! `tokens/` signs and verifies tokens, `client.rs` identifies the caller,
 //! `certificates.rs` remembers the certificates of clients, `options.rs` has the
 //! operator's settings, and `access.rs` the hosts and origins that browsers may use. `memory/`
@@ -30,6 +30,7 @@ mod access;
 mod blocking;
 mod certificates;
 mod client;
+mod contenders;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;

@@ -18,7 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::identity::{CLUSTER, hex};
-use super::lease_routes::{InternalRequest, InternalResponse, PROTOBUF, RenewalRequest};
+use super::lease_routes::{
+    InternalRequest, InternalResponse, LEASE_NOT_FOUND, PROTOBUF, RenewalRequest,
+};
 use super::members;
 use super::stock::Program;
 use super::survey::responder;
@@ -28,7 +30,7 @@ use crate::net::connector::{host_and_port, page};
 use crate::net::resolver;
 use crate::net::respond::JSON;
 use kat_core::refusals;
-use kat_core::store::{Caller, MIGRATED_FORMAT};
+use kat_core::store::MIGRATED_FORMAT;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use kat_upkeep::Responder;
@@ -116,23 +118,20 @@ impl Transport {
         self.renew_lease_as(leader, id, None).await
     }
 
-    /// Renews a lease on the raft leader, which first checks the permissions of the caller, if any.
+    /// Renews a lease on the raft leader, which first checks the permissions of the user, if any.
     pub(crate) async fn renew_lease_as(
         &self,
         leader: MemberId,
         id: LeaseId,
-        caller: Option<&Caller>,
+        user: Option<&str>,
     ) -> Result<i64, Status> {
-        let user = caller.map(|it| it.user.clone());
-        let auth_revision = caller.map_or(0, |it| it.auth_revision);
-        let body = RenewalRequest { id: id.0, user, auth_revision }.encode_to_vec();
+        let body = RenewalRequest { id: id.0, user: user.map(str::to_owned) }.encode_to_vec();
         let answer = self.post(leader, "/leases", body, &RENEWALS).await?;
-        match answer.status {
-            StatusCode::OK => Ok(decode::<pb::LeaseKeepAliveResponse>(&answer)?.ttl),
-            StatusCode::NOT_FOUND => Ok(0),
-            StatusCode::FORBIDDEN if caller.is_some() => Err(refusals::PERMISSION_DENIED.into()),
-            _ => Err(unavailable(&answer)),
+        if answer.status == StatusCode::FORBIDDEN && user.is_some() {
+            return Err(refusals::PERMISSION_DENIED.into());
         }
+        let ttl = |it: pb::LeaseKeepAliveResponse| (it.id == id.0).then_some(it.ttl);
+        Ok(decode_lease(&answer, ttl)?.unwrap_or(0))
     }
 
     /// Asks the raft leader how long a lease has left; `None` if there is no such lease.
@@ -148,11 +147,7 @@ impl Transport {
         let time_to_live = Some(pb::LeaseTimeToLiveRequest { id: id.0, keys });
         let body = InternalRequest { time_to_live }.encode_to_vec();
         let answer = self.post(leader, "/leases/internal", body, &CLIENT_CALLS).await?;
-        match answer.status {
-            StatusCode::OK => Ok(decode::<InternalResponse>(&answer)?.time_to_live),
-            StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(unavailable(&answer)),
-        }
+        decode_lease(&answer, |it: InternalResponse| it.time_to_live.filter(|it| it.id == id.0))
     }
 
     /// Lets the raft leader promote a learner, on behalf of the client with this token, and
@@ -333,8 +328,20 @@ async fn resolve_ahead(url: &str) {
     }
 }
 
-fn decode<M: Message + Default>(answer: &Answer) -> Result<M, Status> {
-    M::decode(answer.body.clone()).map_err(|why| malformed(&why))
+/// Decodes the leader's response about a lease; `None` if the lease does not exist. A client gives
+/// such a lease up, so the response of another server at that URL, such as a proxy, is an error.
+fn decode_lease<M: Message + Default, T>(
+    answer: &Answer,
+    select: impl FnOnce(M) -> Option<T>,
+) -> Result<Option<T>, Status> {
+    match answer.status {
+        StatusCode::OK => {
+            let found = M::decode(answer.body.clone()).ok().and_then(select);
+            found.map(Some).ok_or_else(|| unavailable(answer))
+        }
+        StatusCode::NOT_FOUND if answer.text() == LEASE_NOT_FOUND => Ok(None),
+        _ => Err(unavailable(answer)),
+    }
 }
 
 fn malformed(why: &dyn std::fmt::Display) -> Status {

@@ -14,7 +14,6 @@ use super::transport::Transport;
 use crate::net::blocking::run_blocking;
 use crate::net::respond::respond;
 use kat_core::replica::{Failure, Unavailable};
-use kat_core::store::Caller;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::LeaseId;
 
@@ -27,6 +26,9 @@ static LISTS: Semaphore = Semaphore::const_new(2);
 
 /// The type of requests and responses.
 pub(super) const PROTOBUF: &str = "application/protobuf";
+
+/// The response for a lease that does not exist; etcd's text.
+pub(super) const LEASE_NOT_FOUND: &str = "lease not found";
 
 /// `leasepb.LeaseInternalRequest`.
 #[derive(Clone, PartialEq, Message)]
@@ -42,8 +44,8 @@ pub(super) struct InternalResponse {
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveResponse>,
 }
 
-/// etcd's `LeaseKeepAliveRequest`, with two fields for the leader's permission check. etcd and
-/// kat 0.5.0 ignore them.
+/// etcd's `LeaseKeepAliveRequest`, with a field for the leader's permission check. etcd and
+/// kat 0.5.0 ignore it.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RenewalRequest {
     #[prost(int64, tag = "1")]
@@ -51,8 +53,6 @@ pub(super) struct RenewalRequest {
     /// The client's user, if the leader must check its permissions.
     #[prost(string, optional, tag = "1001")]
     pub(super) user: Option<String>,
-    #[prost(uint64, tag = "1002")]
-    pub(super) auth_revision: u64,
 }
 
 /// Renews a lease.
@@ -61,10 +61,10 @@ pub(super) async fn renew(
     request: Request,
 ) -> Result<Response, Refused> {
     let replica = &transport.attached()?.replica;
-    let RenewalRequest { id, user, auth_revision } = decode(request).await?;
+    let RenewalRequest { id, user } = decode(request).await?;
     let failed = |failure| refused(&failure, StatusCode::BAD_REQUEST);
-    if let Some(caller) = user.map(|user| Caller { user, auth_revision, is_agent: false })
-        && !replica.may_renew(&caller, LeaseId(id)).await.map_err(failed)?
+    if let Some(user) = user
+        && !replica.may_renew(&user, LeaseId(id)).await.map_err(failed)?
     {
         return Err(Refused::new(StatusCode::FORBIDDEN, "permission denied"));
     }
@@ -121,7 +121,7 @@ fn encode(message: &impl Message) -> Response {
 }
 
 fn not_found() -> Refused {
-    Refused::new(StatusCode::NOT_FOUND, "lease not found")
+    Refused::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
 }
 
 /// Other members try again, perhaps with another leader.

@@ -7,11 +7,12 @@
 //! 1. Each call writes the key. It succeeds only if it sees the key first in the queue, and its own
 //!    write as the last one. Otherwise it writes again.
 //! 2. A clean-up deletes the key in a txn that proves that no call has returned it: either an older
-//!    key still exists, or the call's own write is the last one, and that write created the key or
-//!    found it waiting.
+//!    key still exists, or the last write is *abandoned*. Such a write created the key or found it
+//!    waiting, and its call has ended without success.
 //!
-//! So a cancelled call leaves a key that it found first in the queue. A call that loses its key
-//! while its lease lives queues again.
+//! So a cancelled call leaves a key that it found first in the queue. A call whose key is deleted
+//! while it waits queues again. If the key was first by then, the call fails: another call may have
+//! returned the key, and a call that its client has abandoned must not take the lock after that.
 
 use std::time::Duration;
 
@@ -53,6 +54,8 @@ struct State {
     writing: Option<BoxFuture<'static, Result<(bool, Position), Status>>>,
     /// The position of the key after the call's last write.
     written: Position,
+    /// The revision of an abandoned write of another call; 0 if none is known.
+    inherited: i64,
     /// Whether a txn of the call has run, which shows that its client may write the key.
     is_permitted: bool,
     /// Whether a write has failed with an unknown outcome.
@@ -69,14 +72,19 @@ impl Contender {
     ) -> Result<Option<Victory>, Status> {
         let key = queue.key_of(lease);
         queue.member.contenders.add(&key);
-        let (writing, written, is_permitted, is_in_doubt) = Default::default();
+        let (writing, written, inherited, is_permitted, is_in_doubt) = Default::default();
         let mut call = Contender { state: None };
-        let state =
-            call.state.insert(State { queue, key, writing, written, is_permitted, is_in_doubt });
+        let state = call.state.insert(State {
+            queue,
+            key,
+            writing,
+            written,
+            inherited,
+            is_permitted,
+            is_in_doubt,
+        });
         let victory = match state.await_turn(lease, value).await {
-            Err(why) if state.is_permitted && why.message() == status::LEASE_NOT_FOUND.text() => {
-                None
-            }
+            Err(_) if state.is_permitted && !state.queue.has_lease(lease) => None,
             outcome => Some(outcome?),
         };
         call.end();
@@ -84,7 +92,8 @@ impl Contender {
     }
 
     fn end(&mut self) -> Option<State> {
-        self.state.take().inspect(|state| state.queue.member.contenders.remove(&state.key))
+        let state = self.state.take()?;
+        Some(State { inherited: state.queue.member.contenders.remove(&state.key), ..state })
     }
 }
 
@@ -108,6 +117,11 @@ impl State {
             }
             if let Some(kv) = now.own.filter(|kv| Some(kv) == self.written.own.as_ref()) {
                 return Ok(Victory { kv, written: self.written.header, confirmed: now.header });
+            }
+            if let Some(lost) = self.written.own.as_ref().filter(|_| !has_joined)
+                && !self.queue.was_deleted_while_waiting(lost).await?
+            {
+                return Err(status::KEY_RELEASED.into());
             }
             // A second write of a call must not replace the value of a later call.
             let value = value.clone().filter(|_| !has_joined);
@@ -167,12 +181,14 @@ impl State {
         let now = queue.position(key).await?;
         let Some(own) = &now.own else { return Ok(true) };
         let mut proof = vec![is_modified_at(key, own.mod_revision)];
-        if now.own != written.own || written.ahead.is_none() {
+        let waited = written.own.as_ref().filter(|_| written.ahead.is_some());
+        let abandoned = waited.map_or(0, |kv| kv.mod_revision).max(self.inherited);
+        if own.mod_revision != abandoned {
             let Some(ahead) = &now.ahead else { return Ok(true) };
             proof.push(is_created_at(&ahead.key, ahead.create_revision));
         }
         let member = &queue.member;
-        Ok(member.contenders.is_needed(key, &member.peers).await
+        Ok(member.contenders.hand_over(key, abandoned, &member.peers).await
             || queue.delete_if(key, proof).await?.succeeded)
     }
 }

@@ -12,23 +12,23 @@ use crate::api::member::Member;
 use crate::api::options::request_timeout;
 use crate::api::status;
 use kat_core::replica::{Failure, Meter, Remaining, Unavailable};
-use kat_core::store::{Caller, Denied};
+use kat_core::store::Denied;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
 /// The pause before a call is passed on again; etcd's number.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Renews a lease, and returns its TTL; 0 if there is no such lease. With a caller, the leader
+/// Renews a lease, and returns its TTL; 0 if there is no such lease. With a user, the leader
 /// first checks its permissions.
 pub(crate) async fn keep_alive(
     member: &Member,
     id: LeaseId,
-    caller: Option<&Caller>,
+    user: Option<&str>,
 ) -> Result<i64, Status> {
     let renew = move || async move {
-        if let Some(caller) = caller
-            && !member.replica.may_renew(caller, id).await?
+        if let Some(user) = user
+            && !member.replica.may_renew(user, id).await?
         {
             return Err(Failure::Rejected(Denied::PermissionDenied.into()));
         }
@@ -37,7 +37,7 @@ pub(crate) async fn keep_alive(
     let here = move || async move { unless_follower(renew().await) };
     let there = move |leader| {
         while_leading(member, leader, async move {
-            let ttl = member.peers.renew_lease_as(leader, id, caller).await?;
+            let ttl = member.peers.renew_lease_as(leader, id, user).await?;
             if ttl == 0 {
                 member.replica.lease_ended(id).await;
             }

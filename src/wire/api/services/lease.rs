@@ -218,13 +218,8 @@ async fn renew_if_permitted(
     credentials: &Credentials,
     id: LeaseId,
 ) -> Result<i64, Status> {
-    let reader = member.reader();
-    let auth_revision = if reader.is_auth_on() { reader.auth_revision() } else { 0 };
     let renewed = match may_use(member, credentials, id, Access::Write).await {
-        Ok(caller) => {
-            let caller = (!caller.is_agent).then_some(Caller { auth_revision, ..caller });
-            leader::keep_alive(member, id, caller.as_ref()).await
-        }
+        Ok(it) => leader::keep_alive(member, id, (!it.is_agent).then_some(&it.user)).await,
         Err(denial) => Err(denial),
     };
     if !renewed.as_ref().is_err_and(|why| why.code() == Code::PermissionDenied) {

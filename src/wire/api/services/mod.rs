@@ -10,7 +10,7 @@
 //!   and `listing.rs` reads rows while they are sent.
 //! - `prefix_quota.rs` refuses writes to a prefix that is over its quota.
 //! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`. Each call
-//!   is a `contender.rs`, and `contenders.rs` lists those of a member.
+//!   is a `contender.rs`.
 //! - `leader.rs` passes calls on to the raft leader.
 //! - Passwords are hashed in `password_queue.rs`, unless `known_passwords.rs` remembers them.
 //!   `root.rs` puts a declared root password in force.
@@ -19,7 +19,6 @@
 pub(super) mod auth;
 pub(super) mod cluster;
 mod contender;
-pub(super) mod contenders;
 pub(super) mod election;
 pub(super) mod encoded;
 mod events;

@@ -24,6 +24,7 @@ use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::ids::LeaseId;
 use kat_proto::mvccpb::{Event, KeyValue};
 
 /// The TTL in seconds of the lease of a client that brings none.
@@ -148,6 +149,26 @@ impl Queue {
                 }
             }
         }
+    }
+
+    /// Whether a deleted key had an older one ahead until its deletion; false if that history is
+    /// compacted.
+    pub(super) async fn was_deleted_while_waiting(&self, kv: &KeyValue) -> Result<bool, Status> {
+        let mut changes = self.watch(kv.key.clone(), Bytes::new(), kv.mod_revision).await?;
+        while let Some(events) = changes.next().await? {
+            if let Some(deleted) = events.into_iter().find(is_deletion).and_then(|it| it.kv) {
+                let older = self.one_key(SortOrder::Ascend, kv.create_revision - 1);
+                let revision = deleted.mod_revision - 1;
+                let request = pb::RangeRequest { revision, keys_only: true, ..older };
+                return Ok(!self.keys.range(&mut self.call(), request).await?.0.kvs.is_empty());
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether this member knows a lease.
+    pub(super) fn has_lease(&self, id: i64) -> bool {
+        self.member.reader().has_lease(LeaseId(id))
     }
 
     /// Deletes a key if the compares hold.

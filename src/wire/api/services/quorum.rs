@@ -77,6 +77,12 @@ impl<'a> Quorum<'a> {
         if started + 1 < majority(others + 1) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
+        // A learner that has died still looks up to date until the log has grown.
+        let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
+        let is_down = is_learner && (self.connection)(id) == Connection::Down;
+        if is_down && self.connected() < majority(others + 1) {
+            return Err(status::LEARNER_NOT_READY);
+        }
         Ok(())
     }
 
@@ -148,6 +154,15 @@ mod tests {
         let new = |id| if id == 1 { Connection::Stable } else { Connection::New };
         let refused = Quorum::new(&members("VVV"), &new).may_remove(3, 1);
         assert_eq!(refused, Err(status::UNHEALTHY), "it is up, and not for long");
+    }
+
+    #[test]
+    fn a_dead_learner_is_promoted_only_if_quorum_is_kept() {
+        let promote =
+            |kinds: &str, up, id| Quorum::new(&members(kinds), &up_to(up)).may_promote(id);
+        assert_eq!(promote("Vl", 1, 2), Err(status::LEARNER_NOT_READY));
+        assert_eq!(promote("VVVl", 2, 4), Err(status::LEARNER_NOT_READY));
+        assert_eq!(promote("VVVl", 3, 4), Ok(()));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::transport::transport::LOOKUPS_MAX;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
 use kat_core::store::{Caller, Request};
-use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::ids::{ClusterId, LeaseId, MemberId};
 use kat_proto::kat::log::MemberRemove;
 use kat_proto::kat::peer::{Entry, Message, MessageType, Snapshot};
 
@@ -424,4 +424,39 @@ async fn a_client_without_a_certificate_is_no_member() {
         assert_eq!(found.is_ok(), is_admitted, "{url}");
     }
     stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_server_at_the_url_of_the_leader_ends_no_lease() {
+    for status in [StatusCode::OK, StatusCode::NOT_FOUND] {
+        let (url, _server) = serve("/{*any}", post(move || async move { status })).await;
+        let (mut machines, mut members) = found(2).await;
+        members[1].peer_ur_ls = vec![url];
+        let node = machines.remove(0).wiped(MemberId(1), members).start().await;
+        let (leader, lease) = (MemberId(2), LeaseId(7));
+        until("the member knows the URL", || node.transport.urls(leader).is_ok()).await;
+        let renewal = node.transport.renew_lease(leader, lease).await.unwrap_err();
+        let left = node.transport.lease_time_to_live(leader, lease, false).await.unwrap_err();
+        for error in [renewal, left] {
+            assert_eq!(error.code(), tonic::Code::Unavailable);
+            assert!(error.message().contains(status.as_str()), "{error}");
+        }
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_url_that_reaches_another_member_does_not_end_the_sender() {
+    let (mut machines, mut members) = found(3).await;
+    members[2].peer_ur_ls = members[1].peer_ur_ls.clone();
+    let sender = machines.remove(0).wiped(MemberId(1), members).start().await;
+    let receiver = machines.remove(0).start().await;
+    let ours = sender.replica.identity().cluster;
+    let (status, text) = ask(&receiver, Method::POST, "/raft", (ours, 1), heartbeat(1, 3)).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{text}");
+    // This sends a message for another member too, and reads the refusal.
+    sender.transport.ask_whether_removed(&[format!("http://{}", receiver.address)]).await;
+    assert_eq!(sender.transport.excluded().now_or_never(), None);
+    put(&sender.replica, "key", 1).await;
+    stop(vec![sender, receiver]).await;
 }

@@ -1,0 +1,22 @@
+//! [`ChangeCheck`]: the precondition that a membership change carries to `changes.rs`.
+
+use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
+use kat_proto::etcdserverpb::Member;
+
+/// The precondition of a change: a predicate on the member list. The driver runs it, so it must
+/// not block.
+pub(super) struct ChangeCheck(pub(super) Box<Predicate>);
+
+type Predicate = dyn Fn(&[Member]) -> bool + Send + Sync;
+
+// `Proposal` was released with both traits, and a check changes nothing.
+impl UnwindSafe for ChangeCheck {}
+impl RefUnwindSafe for ChangeCheck {}
+
+impl fmt::Debug for ChangeCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ChangeCheck")
+    }
+}
