@@ -16,8 +16,8 @@ use crate::store::outcome::Hashed;
 use crate::store::rejection::Rejection;
 use crate::store::rows::stored::Stored;
 use crate::store::schema::{
-    ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair, pair_row,
-    revision_start,
+    ALARMS, AUTH, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair,
+    pair_row, revision_start,
 };
 use crate::store::view::{Pace, Shared, View};
 
@@ -96,6 +96,9 @@ pub(crate) fn hash_kv(
 pub(crate) struct HashWalk {
     rows: View,
     hasher: Hasher,
+    /// Whether a key that the hashed revision deleted and put again counts as dead, as in etcd.
+    /// kat 0.5.0 counts it as alive, so this is false while that release may be a member.
+    follows_etcd: bool,
     /// The first row that was not looked at.
     next: Vec<u8>,
 }
@@ -109,7 +112,8 @@ impl HashWalk {
         let at = if revision < 0 { revision } else { published.resolve(revision)? };
         let rows = shared.pin(published, published.compacted);
         let hasher = Hasher::new(published.compacted, at);
-        Ok(HashWalk { rows, hasher, next: Vec::new() })
+        let follows_etcd = state.members.is_compatible || GRANTS_FORMAT <= state.members.format();
+        Ok(HashWalk { rows, hasher, follows_etcd, next: Vec::new() })
     }
 
     /// Takes the next rows, at most so many; whether there may be more.
@@ -119,7 +123,7 @@ impl HashWalk {
 
     /// Does the same with a limit in bytes too. Returns the bytes taken if there may be more.
     pub(crate) fn slice_within(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
-        let HashWalk { rows, hasher, next } = self;
+        let HashWalk { rows, hasher, follows_etcd, next } = self;
         let shared = rows.shared();
         let (compacted, at) = (hasher.compacted, hasher.revision);
         let end = revision_start(at.saturating_add(1));
@@ -137,9 +141,15 @@ impl HashWalk {
             let is_doomed = version.main <= compacted
                 && index.and_then(|index| index.survivor(compacted)) != Some(version);
             let is_alive = index.and_then(|index| index.visible(at)) == Some(version);
+            let is_recreated = *follows_etcd
+                && compacted < at
+                && version.main == at
+                && index.is_some_and(|index| {
+                    index.since(at).take_while(|it| *it < version).any(|it| it.deleted)
+                });
             drop(state);
             if !is_doomed {
-                hasher.row(version, &row, is_alive);
+                hasher.row(version, &row, is_alive && !is_recreated);
             }
             ControlFlow::Continue(())
         });

@@ -212,6 +212,11 @@ impl Rows<'_> {
         rows.iter().try_for_each(|(name, row)| file.put(name, row))
     }
 
+    /// Whether the last purge has left rows for this member's lists. It then counts as unfinished.
+    fn has_leftovers(self) -> bool {
+        self.number(META, meta::LEFTOVERS).is_some_and(|left| left != 0)
+    }
+
     /// Returns the last version of each key that the revision of the last compaction has put.
     fn last_versions_at_compaction(self) -> BTreeMap<Vec<u8>, Version> {
         let mut last = BTreeMap::new();
@@ -228,17 +233,16 @@ impl Rows<'_> {
     }
 
     fn revisions(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
-        // A stock member gets one row of a key at the compaction. A second one could change its
-        // HashKV, or make it purge the live row (etcd-io/etcd#22376).
-        let last = match recipient {
-            Recipient::StockMember => self.last_versions_at_compaction(),
-            Recipient::Any | Recipient::Member => BTreeMap::new(),
-        };
+        // etcd purges the live row of a key that the compaction's revision has deleted and put
+        // (etcd-io/etcd#22376), and hashes it differently. So a stock member gets only the last
+        // row of such a key, as does a file whose finished purge etcd would repeat.
+        let keeps_all =
+            recipient == Recipient::Member || recipient == Recipient::Any && !self.has_leftovers();
+        let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
         let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
         let mut put = |key: &[u8], row: &[u8]| {
             let (version, stored) = Stored::of(key, row);
-            if last.get(stored.body.key).is_some_and(|it| it.main == version.main && version < *it)
-            {
+            if last.get(stored.body.key).is_some_and(|it| version < *it) {
                 return ControlFlow::Continue(());
             }
             let ((key, len), whole_len) = (revision_key(version), stored.whole_len());
@@ -279,10 +283,7 @@ impl Rows<'_> {
             file.put(b"confState", &json(&ConfState::of(members)))?;
         }
         file.put(b"consistent_index", &index.to_be_bytes())?;
-        // A purge that left rows to the next one is not finished: the lists for which it
-        // left them are this member's own.
-        let has_leftovers = self.number(META, meta::LEFTOVERS).is_some_and(|left| left != 0);
-        let finished = self.number(META, meta::FINISHED).filter(|_| !has_leftovers);
+        let finished = self.number(META, meta::FINISHED).filter(|_| !self.has_leftovers());
         let scheduled = self.number(META, meta::SCHEDULED);
         for (name, main) in [("finishedCompactRev", finished), ("scheduledCompactRev", scheduled)] {
             if let Some(main) = main {

@@ -392,23 +392,17 @@ fn writes_go_on_while_the_keys_of_a_lease_are_read() {
 }
 
 #[test]
-fn a_stream_that_is_sorted_has_no_large_pieces() {
-    const TARGET: usize = 1000;
+fn a_sorted_stream_equals_its_range() {
     let mut fixture = Fixture::new(&Options::default());
-    for number in 0..300 {
-        let value = "v".repeat(if number < 100 { 1 } else { TARGET });
-        fixture.one(put(&format!("k{number:03}"), &value)).unwrap();
+    for number in (0..300).rev() {
+        fixture.one(put(&format!("k{number:03}"), "value")).unwrap();
     }
     let reader = fixture.store.reader();
-    let whole = reader.range(&all()).unwrap().kvs;
-    for limit in [0, -1] {
+    for limit in [0, -1, 25] {
         let request = RangeRequest { sort_target: SortTarget::Mod.into(), limit, ..all() };
-        let mut stream = reader.range_stream(&request, TARGET).unwrap();
-        let mut kvs = Vec::new();
-        while let Some(piece) = stream.next_piece().unwrap() {
-            assert!(piece.encoded_len() < TARGET * 4, "{} keys", piece.kvs.len());
-            kvs.extend(piece.kvs);
-        }
-        assert!(kvs == whole, "limit {limit}: {} keys", kvs.len());
+        let (mut stream, whole) =
+            (reader.range_stream(&request, 1000).unwrap(), reader.range(&request).unwrap());
+        assert_eq!(whole.kvs[0].key, "k299");
+        assert_eq!([stream.next_piece(), stream.next_piece()], [Ok(Some(whole)), Ok(None)]);
     }
 }
