@@ -98,6 +98,10 @@ pub(crate) async fn transact(
     lease: LeaseId,
 ) -> Result<TxnResult> {
     check_transaction(checks, branches)?;
+    // etcd and kat 0.5.0 answer a txn without operations from one member's state, which may be old.
+    let is_bare = branches.iter().all(|ops| ops.is_empty());
+    let padding = checks.first().filter(|_| is_bare).map(|check| Op::get(&check.key));
+    let branches = if is_bare { [&[][..], padding.as_slice()] } else { branches };
     let call = |mut clients: Clients| async move {
         clients.kv.txn(transaction(checks, branches, lease)).await
     };
@@ -107,7 +111,8 @@ pub(crate) async fn transact(
         true => connection.read("transaction", call).await?,
         false => connection.write("transaction", call).await?,
     };
-    let results = answer.op_responses().iter().map(result).collect::<Result<_>>()?;
+    let results =
+        answer.op_responses().iter().filter(|_| !is_bare).map(result).collect::<Result<_>>()?;
     let revision = revision(answer.header());
     Ok(TxnResult { committed: answer.succeeded(), revision, results })
 }

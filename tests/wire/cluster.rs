@@ -17,6 +17,7 @@ mod founding;
 mod half_restored;
 mod joining;
 mod leading;
+mod locking;
 mod operating;
 mod rebuilding;
 mod recovery;
