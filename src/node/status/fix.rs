@@ -32,7 +32,8 @@ pub fn direct(
     let directed = |fix: &str| {
         let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
         // Other text is a name, or the advice of an earlier release.
-        commands.chars().all(|it| it.is_ascii_alphanumeric() || " -;".contains(it)).then_some(())?;
+        let marks = if commands.starts_with("etcdctl role ") { " -;/._" } else { " -;" };
+        commands.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it)).then_some(())?;
         let mut variables = match urls.is_empty() {
             true => of_node(commands.contains("--cluster"))?,
             false => vec![("ETCDCTL_ENDPOINTS", urls.clone())],

@@ -1,6 +1,8 @@
 //! Reports roles with several permissions for one range. etcd and kat 0.5.0 can add a second one
 //! instead of replacing the first, so such a role may allow more than its last grant.
 
+use std::collections::BTreeSet;
+
 use super::facts::Health;
 use super::survey::Notes;
 use kat_core::store::{GRANTS_FORMAT, Reader, key_text};
@@ -11,33 +13,70 @@ const RANGES_MAX: usize = 20;
 
 /// Adds a notice for each such range. Only administrators see it, so it leaves the health alone.
 pub(super) fn note_duplicates(reader: &Reader, notes: &mut Notes) {
-    let fix = match GRANTS_FORMAT <= reader.format() {
-        true => "grant the intended one again, which replaces them: etcdctl role grant-permission",
-        false => {
-            "revoke that range, and grant the intended one: etcdctl role revoke-permission, \
-                  then etcdctl role grant-permission"
+    let (mut left, replaces) = (RANGES_MAX, GRANTS_FORMAT <= reader.format());
+    for role in reader.roles() {
+        let mut all = reader.permissions_of(&role).unwrap_or_default();
+        // The sort is stable, so the permissions of a range stay in the order of their grants.
+        all.sort_by_key(|it| (it.key.clone(), it.range_end.clone()));
+        let ranges = all.chunk_by(|a, b| (&a.key, &a.range_end) == (&b.key, &b.range_end));
+        for duplicates in ranges.filter(|same| same.len() > 1).take(left) {
+            let (text, fix) = describe(&key_text(role.as_bytes()), duplicates, replaces);
+            notes.private().problem(Health::Ok, text, fix);
+            left -= 1;
         }
-    };
-    let problems = reader.roles().into_iter().flat_map(|role| {
-        let permissions = reader.permissions_of(&role).unwrap_or_default();
-        duplicates(&key_text(role.as_bytes()), permissions)
-    });
-    for text in problems.take(RANGES_MAX) {
-        notes.private().problem(Health::Ok, text, fix);
     }
 }
 
-/// Describes each range that has several permissions.
-fn duplicates(role: &str, mut permissions: Vec<Permission>) -> Vec<String> {
-    permissions.sort_by_key(|it| (it.key.clone(), it.range_end.clone(), it.perm_type));
-    let ranges = permissions.chunk_by(|a, b| (&a.key, &a.range_end) == (&b.key, &b.range_end));
-    let describe = |same: &[Permission]| {
-        let (key, end) = (key_text(&same[0].key), key_text(&same[0].range_end));
-        let range = if end.is_empty() { key } else { format!("[{key}, {end})") };
-        let mut types = Vec::from_iter(same.iter().map(|it| it.perm_type().as_str_name()));
-        types.dedup();
-        let types = types.join(", ").to_lowercase();
-        format!("role {role} has duplicate permissions for {range}, and all of them apply: {types}")
+/// Returns the problem and the fix for one range. `replaces` is whether a grant alone corrects it.
+fn describe(role: &str, duplicates: &[Permission], replaces: bool) -> (String, String) {
+    let (key, end) = (key_text(&duplicates[0].key), key_text(&duplicates[0].range_end));
+    let (range, arguments, end) = match &duplicates[0].range_end[..] {
+        b"" => (key.clone(), key.clone(), ""),
+        b"\0" => (format!("the keys from {key}"), format!("{key} --from-key"), ""),
+        _ => (format!("[{key}, {end})"), format!("{key} {end}"), &*end),
     };
-    ranges.filter(|same| same.len() > 1).map(describe).collect()
+    let name = |it: &Permission| it.perm_type().as_str_name().to_lowercase();
+    let types = Vec::from_iter(BTreeSet::from_iter(duplicates.iter().map(name))).join(", ");
+    let text = format!(
+        "role {role} has duplicate permissions for {range}, and all of them apply: {types}"
+    );
+    let is_plain = |word: &str| {
+        !word.starts_with('-')
+            && word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
+    };
+    if key.is_empty() || ![role, &key, end].into_iter().all(is_plain) {
+        return (text, "revoke that range, and grant the intended permission again".to_owned());
+    }
+    let last = name(&duplicates[duplicates.len() - 1]);
+    let revoke = format!("etcdctl role revoke-permission {role} {arguments}; ");
+    let revoke = if replaces { "" } else { &revoke };
+    (
+        text,
+        format!(
+            "to keep only {last}: {revoke}etcdctl role grant-permission {role} {last} {arguments}"
+        ),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fix_is_a_command_only_for_names_that_a_shell_leaves_alone() {
+        let fix = |role, end: &'static str, replaces| {
+            let both = [2, 0].map(|perm_type| Permission {
+                perm_type,
+                key: "/a".into(),
+                range_end: end.into(),
+            });
+            describe(role, &both, replaces).1
+        };
+        assert_eq!(
+            fix("app", "/b", true),
+            "to keep only read: etcdctl role grant-permission app read /a /b"
+        );
+        assert!(fix("app", "\0", false).contains("revoke-permission app /a --from-key; etcdctl"));
+        assert!(!fix("a; reboot", "/b", true).contains("etcdctl"));
+    }
 }
