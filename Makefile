@@ -146,13 +146,17 @@ doctests: libraries
 previous: $(PREVIOUS) $(KAT_0_4) $(if $(KAT_SLOW),$(KAT_0_2))
 
 # Built from the history of this repository, with the compiled dependencies. `strip` keeps its
-# crates apart from the current ones.
+# crates apart from the current ones. 0.4.0 takes the lock file of 0.5.0, or all dependencies would
+# be compiled again.
+$(KAT_0_4): LOCK_OF := d1b538d
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
 	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
 	git archive $* | tar -x -C '$(@D)/source'
+	git show $(or $(LOCK_OF),$*):Cargo.lock >'$(@D)/source/Cargo.lock'
 	$(LINKED) cd '$(@D)/source' && $(call apart,released/$*/source/target) \
-		cargo build --locked --release --config profile.release.package.kat-proto.strip=true \
+		cargo build $(if $(LOCK_OF),,--locked) --release \
+		--config profile.release.package.kat-proto.strip=true \
 		$(call level,0,kat kat-server kat-upkeep $(HOT))
 	cp '$(@D)/source/target/release/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
 

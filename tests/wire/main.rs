@@ -4,6 +4,7 @@
 //! |---|---|
 //! | that an RPC answers as in stock etcd | a file of `comparison/`, with `comparison!(name);` |
 //! | an intended difference from etcd | `differences.rs`, and a row in `docs/compatibility.md` |
+//! | a known bug of etcd | `findings/`, and a row in `findings.md` |
 //! | TLS, certificates, listeners | `tls/` |
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | members in a StatefulSet | `dropin/scaling.rs` |
@@ -44,6 +45,8 @@ mod disk;
 mod dropin;
 mod du;
 mod embedded;
+mod findings;
+mod guarantees;
 mod harm;
 mod metrics;
 mod migration;

@@ -134,7 +134,7 @@ pub(super) fn executed<'a>(
     for (op, reply) in branch.iter().zip(&mut response.responses) {
         match op.request.as_ref().zip(reply.response.as_mut()) {
             Some((Op::RequestTxn(txn), Reply::ResponseTxn(done))) => {
-                found.extend(executed(txn, done))
+                found.extend(executed(txn, done));
             }
             other => found.extend(other),
         }

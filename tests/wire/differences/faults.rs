@@ -92,7 +92,7 @@ impl EtcdFault {
         expected: &Expected<E>,
         script: impl AsyncFn(&mut Wire) -> T,
     ) {
-        let run = |program| {
+        let run = move |program| {
             let flags = ["--bcrypt-cost=4", "--unsafe-no-fsync"];
             let server = Server::quiet(program).flags(&flags).start();
             block_on(async { script(&mut Wire::verbatim(server)).await })
