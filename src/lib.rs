@@ -91,6 +91,7 @@
 //! | a field of the API | `proto/etcd/`, then `wire/api/services/` |
 //! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/formats.md` |
+//! | locks and elections | `wire/api/services/contender.rs` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
 //! | large values, and reads from a slow disk | `core/store/rows/`, `core/engine/prefetch.rs` |
@@ -133,8 +134,9 @@
 //!
 //! `tests/wire` starts kat and stock etcd, sends both the same requests and
 //! compares the responses; its `main.rs` says where a new test goes, and `rows.md` which test
-//! covers what. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and
-//! stock etcd in the same run.
+//! covers what. `tests/wire/guarantees` and `make robustness` check `docs/guarantees.md` against
+//! models. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and stock
+//! etcd in the same run.
 
 #[doc(inline)]
 pub use kat_server::embed;
