@@ -166,14 +166,14 @@ fn clients_hear_that_the_leader_has_failed() {
         cluster[leader].signal(Signal::STOP);
         block_on(async {
             let client = connect(&cluster[others[0]].endpoint()).await;
-            let (write, compaction, read) = (client.clone(), client.clone(), client.clone());
+            let (write, grant, read) = (client.clone(), client.clone(), client.clone());
             let write = tokio::spawn(async move {
                 let mut client = write;
                 client.put("lost", "1", None).await.map(|_| ())
             });
-            let compaction = tokio::spawn(async move {
-                let mut client = compaction;
-                client.compact(1, None).await.map(|_| ())
+            let grant = tokio::spawn(async move {
+                let mut client = grant;
+                client.lease_grant(60, None).await.map(|_| ())
             });
             let read = tokio::spawn(async move {
                 let mut client = read;
@@ -187,7 +187,7 @@ fn clients_hear_that_the_leader_has_failed() {
                 client.clone().put("written", "1", None).await.ok()
             })
             .await;
-            let texts = [write, compaction].map(async |lost| refusal(lost.await.unwrap()));
+            let texts = [write, grant].map(async |lost| refusal(lost.await.unwrap()));
             // Stock etcd says why only if the election took less than two election timeouts.
             let (timed_out, why) =
                 ("request timed out", ", possibly due to previous leader failure");
