@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help deps libraries env run dist dist-etcd quick test suites robustness kubernetes bench fuzz lint
-.PHONY: clippy deny peers clients buckets rocksdb image chart helm release test-more doctests previous go etcdctl
+.PHONY: clippy deny peers clients buckets rocksdb image chart helm release test-more doctests previous go etcdctl crates
 
 ifneq ($(shell uname -s),Linux)
 $(error kat builds and runs only on Linux: use a virtual machine or a container)
@@ -136,7 +136,11 @@ test test-more: libraries
 		KAT_0_4='$(KAT_0_4)' bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
 
 # A tarball or a shallow clone lacks the releases, and their tests are skipped.
-test-more: clients buckets $(shell git cat-file -e 3e35c1e 2>/dev/null && echo previous)
+test-more: clients buckets crates $(shell git cat-file -e 3e35c1e 2>/dev/null && echo previous)
+
+# The tests that make packages read the licences of all crates, and have no network.
+crates:
+	@cargo fetch --locked --quiet
 
 # The examples of the inner crates name the facade, which includes them. --doc would also compile
 # them in their own crates.
