@@ -179,7 +179,9 @@ fn large_lists_are_served_in_every_form() {
 #[test]
 fn each_watcher_of_the_gateway_gets_a_long_line_in_one_chunk() {
     serves(async |_, dialler, factor| {
-        let mut watchers = join_all((0..100 * factor).map(|_| dialler.watch())).await;
+        // On a busy machine, all handshakes at once would exceed their time limit.
+        let begun = stream::iter(0..100 * factor).map(|_| dialler.watch()).buffered(16);
+        let mut watchers: Vec<_> = begun.collect().await;
         let put =
             pb::PutRequest { key: "w".into(), value: vec![7; 300_000].into(), ..<_>::default() };
         dialler.grpc().await.put(put).await.unwrap();
