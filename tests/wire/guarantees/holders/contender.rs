@@ -32,7 +32,7 @@ pub(super) struct Counts {
     pub(super) errors: u64,
     /// Holds that began while another client was the holder.
     pub(super) shared: u64,
-    /// Calls with a live lease that were told that their lease or key is gone.
+    /// Calls with a live lease whose error reported the lease or the key as gone.
     pub(super) expired: u64,
     /// Holds whose key was gone, or not the first, before the release.
     pub(super) lost: u64,
