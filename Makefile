@@ -21,28 +21,44 @@ endif
 # tests/peers/go.sh installs Go there, if the machine's is missing or too old.
 export PATH := $(TARGET)/go/bin:$(PATH)
 
-# .cargo/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
-# Without a prebuilt RocksDB, .cargo/rocksdb.sh compiles it, in half the time that its crate takes.
+# scripts/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
+# Without a prebuilt RocksDB, scripts/rocksdb.sh compiles it, in half the time of its crate.
 LIBRARIES := $(TARGET)/libraries
 COMPILED := $(TARGET)/rocksdb
 LINKED := . '$(LIBRARIES)/env' &&
+# Cargo compares only times, so it would reuse the crates of another clone, with that clone's sources
+# and paths in them. src/proto/build.rs compiles all of them again when this variable changes.
+export KAT_CHECKOUT := $(CURDIR)/.
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
 # The last release, 0.5.0. `make test-more` upgrades clusters from its program, and from 0.4.0, whose
-# large values are converted. With KAT_SLOW=1, members also run beside 0.2.0, which has no scrub,
+# large values are converted. With KAT_FULL=1, members also run beside 0.2.0, which has no scrub,
 # repair or archive.
 RELEASE := d1b538d
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 KAT_0_4 := $(TARGET)/released/3e35c1e/kat-agent
 KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
+# KAT_FULL=1 adds the slow tests, and those with older versions. KAT_SLOW=1 also adds many seeds.
+FULL := $(KAT_FULL)$(KAT_SLOW)
+
+# `make dist` builds for ARCH. Build systems set that variable too, so only an argument counts.
+debian_name = $(subst aarch64,arm64,$(subst x86_64,amd64,$(1)))
+CROSS :=
+ifeq ($(origin ARCH),command line)
+CROSS := $(filter-out $(call debian_name,$(shell uname -m)),$(call debian_name,$(ARCH)))
+endif
+ifneq ($(filter-out arm64,$(CROSS))$(and $(CROSS),$(filter-out dist deps,$(MAKECMDGOALS))),)
+$(error the only build for another architecture is `make dist ARCH=arm64`)
+endif
+SHIPPED := $(TARGET)/dist$(CROSS:%=-%)/kat-agent
 
 help:
 	@echo 'make run     build the agent, and start a node in the foreground'
 	@echo 'make quick   unit tests and house rules, incrementally (TESTS=words: a subset)'
 	@echo 'make test    unit tests, the simulator, and process tests of every feature (TESTS=words)'
-	@echo 'make test-more  all other tests, and the lints (KAT_SLOW=1: more seeds, faults and versions)'
-	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: faster, without a profile)'
+	@echo 'make test-more  all other tests, and the lints (KAT_FULL=1: slow tests; KAT_SLOW=1: seeds too)'
+	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: without a profile; ARCH=arm64)'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo 'make image   build an image in dist/, without a container engine (PROGRAM=path: of that kat)'
 	@echo 'make release run all checks, and leave the packages, the image and the chart in dist/'
@@ -55,11 +71,12 @@ help:
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
 	@echo 'make deny    check the dependencies: advisories, bans, licences (needs the network)'
-	@echo 'make deps    install the system packages that the build needs'
 	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
 	@echo 'make clients install the third-party etcd clients that the tests run'
 	@echo 'make buckets install the servers of S3 that the tests of the archive run'
-	@echo 'make env     print the variables for running cargo directly: eval "$$(make env)"'
+	@echo 'make deps    install the system packages that the build needs'
+	@echo 'make libraries  also fetch RocksDB and jemalloc, and configure plain cargo to use them'
+	@echo 'make env     print that configuration, for cargo outside the checkout: eval "$$(make env)"'
 	@echo
 	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
 
@@ -74,10 +91,10 @@ run: libraries
 etcdctl: $(PEERS)/etcdctl
 	ln -sf '$<' '$(TARGET)/release/etcdctl'
 
-dist: rocksdb
-	@PGO='$(PGO)' sh .cargo/dist.sh '$(TARGET)' '$(COMPILED)'
+dist: deps
+	@PGO='$(PGO)' CROSS='$(CROSS)' sh scripts/dist.sh '$(TARGET)' '$(COMPILED)$(CROSS:%=-%)' '$(SHIPPED)'
 	@echo '==> packing'
-	@sh deploy/package.sh dist '$(TARGET)/dist/kat-agent'
+	@sh deploy/package.sh dist '$(SHIPPED)'
 
 # Apart from `dist`, which works without Go.
 dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
@@ -85,20 +102,25 @@ dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
 
 image: $(PEERS)/etcdctl $(PEERS)/etcdutl $(if $(PROGRAM),,dist)
 	@echo '==> packing the image'
-	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(TARGET)/dist/kat-agent)' '$(PEERS)'
+	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(SHIPPED))' '$(PEERS)'
 
-# The suites run against the program that is shipped. SHA256SUMS comes last, and shows that all has
-# passed. Nothing is published.
+# Both tiers link the libraries that are shipped, and the suites run the program that is shipped.
+# SHA256SUMS comes last, and shows that all has passed. Nothing is published.
+release: export PREBUILT := 0
+release: export KAT_FULL := 1
 release:
 	@changes=$$(git status --porcelain) && [ -z "$$changes" ] || { \
 		echo 'error: a release needs a git checkout without changes' >&2; exit 1; }
+	@for program in systemd-analyze promtool chromium tmux bsdtar pax; do command -v $$program >/dev/null || { \
+		echo "error: a release skips no test, and one needs $$program" >&2; exit 1; }; done
 	rm -rf dist
 	$(MAKE) deny
-	.ci/run
+	TESTS= EXCUSED=tests/excused.txt .ci/run
 	$(MAKE) fuzz
 	$(MAKE) image
 	sh tests/release.sh dist '$(PEERS)'
-	$(MAKE) suites robustness kubernetes helm PROGRAM='$(TARGET)/dist/kat-agent'
+	$(MAKE) suites robustness kubernetes helm PROGRAM='$(SHIPPED)'
+	[ "$$(uname -m)" != x86_64 ] || $(MAKE) dist ARCH=arm64
 	PATH='$(TARGET)/helm/bin':"$$PATH" helm package deploy/helm/kat --destination dist
 	cd dist && sha256sum -- * >SHA256SUMS
 
@@ -110,7 +132,7 @@ apart = CARGO_BUILD_BUILD_DIR='$(TARGET)' CARGO_TARGET_DIR='$(TARGET)/$(1)'
 # dependencies are those of `make run`.
 level = $(foreach crate,$(2),--config profile.release.package.$(crate).opt-level=$(1))
 CHECKED := --release --config profile.release.debug-assertions=true \
-	--config profile.release.overflow-checks=true \
+	--config profile.release.overflow-checks=true --config profile.release.codegen-units=16 \
 	--config profile.release.package.clap_builder.debug-assertions=true \
 	$(call level,0,kat kat-cli kat-node kat-server kat-state)
 HOT := kat-proto kat-net kat-core kat-wire kat-archive
@@ -121,7 +143,8 @@ quick: libraries
 	$(LINKED) $(call apart,quick) $(ANY_COMMIT) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=6 \
 		cargo test $(CHECKED) $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
 
-CARGO_TEST = $(LINKED) $(call apart,checked) $(ANY_COMMIT) RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
+CARGO_TEST = $(LINKED) $(call apart,checked) $(ANY_COMMIT) \
+	KAT_RUSTC_WRAPPER="$${KAT_RUSTC_WRAPPER-$$RUSTC_WRAPPER}" RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
 	cargo test $(CHECKED) $(call level,1,$(HOT))
 
 # Both tiers share one build; tests/tiers.txt divides the tests. Only cargo's default targets
@@ -147,11 +170,11 @@ crates:
 doctests: libraries
 	$(CARGO_TEST) --doc -- src/lib.rs
 
-previous: $(PREVIOUS) $(KAT_0_4) $(if $(KAT_SLOW),$(KAT_0_2))
+previous: $(PREVIOUS) $(KAT_0_4) $(if $(FULL),$(KAT_0_2))
 
-# Built from the history of this repository, with the compiled dependencies. `strip` keeps its
-# crates apart from the current ones. 0.4.0 takes the lock file of 0.5.0, or all dependencies would
-# be compiled again.
+# Built from the history of this repository, with their own dependencies. `strip` keeps its
+# crates apart from the current ones. 0.4.0 takes the lock file of 0.5.0, so that both share their
+# dependencies.
 $(KAT_0_4): LOCK_OF := d1b538d
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
@@ -257,21 +280,19 @@ deny:
 	cargo deny check $(DENY) advisories bans licenses
 
 deps:
-	@sh .cargo/deps.sh
+	@sh scripts/deps.sh $(CROSS)
 
-# Cargo compares only times, so it would reuse the crates of a newer clone, with that clone's sources
-# and paths in them. All crates depend on the one that is touched.
 libraries: deps
-	@sh .cargo/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
-	@grep -qsxF "$$(pwd -P)" '$(TARGET)/checkout' || \
-		{ touch src/proto/build.rs && pwd -P >'$(TARGET)/checkout'; }
+	@sh scripts/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
+	@$(LINKED) sh scripts/configure.sh '$(TARGET)'
 
 rocksdb: deps
-	@sh .cargo/rocksdb.sh '$(COMPILED)'
+	@sh scripts/rocksdb.sh '$(COMPILED)'
 
 env:
 	@$(MAKE) --silent libraries >&2
 	@echo "export CARGO_TARGET_DIR='$(TARGET)'" && cat '$(LIBRARIES)/env'
+	@grep -qs KAT_CHECKOUT .cargo/config.toml || bash -c 'printf "export KAT_CHECKOUT=%q\n" "$$KAT_CHECKOUT"'
 
 # The tests, the bench and the profile of `dist` need Go. etcd is built without cgo, as released.
 go:
@@ -283,8 +304,8 @@ $(PEERS)/etcdctl: PACKAGE := $(ETCD)/etcdctl/v3
 $(PEERS)/etcdutl: PACKAGE := $(ETCD)/etcdutl/v3
 $(PEERS)/benchmark: PACKAGE := $(ETCD)/v3/tools/benchmark
 
-# The older versions that kat takes over from. The tests use 3.5; with KAT_SLOW=1, all of them.
-OLDER := 3.5 $(if $(KAT_SLOW),3.6 3.4)
+# The older versions that kat takes over from. The tests use 3.5; with KAT_FULL=1, all of them.
+OLDER := 3.5 $(if $(FULL),3.6 3.4)
 
 peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDER:%=$(PEERS)/etcd-%)
 

@@ -31,6 +31,7 @@ put_manual() {
 	find docs -type f | while read -r page; do
 		put 644 "$page" "$1/$page"
 	done
+	put 644 SECURITY.md "$1/SECURITY.md"
 	ln -s docs/operations.md "$1/OPERATIONS.md"
 }
 
@@ -50,9 +51,9 @@ put 644 examples/cluster.kat "$archive/cluster.kat"
 sed -i '/^  archive:/,/^    retentionDays:/s/^  /  # /' "$archive/cluster.kat"
 put_manual "$archive"
 mkdir "$archive/completions"
-"$program" completion bash >"$archive/completions/kat-agent"
-"$program" completion zsh >"$archive/completions/_kat-agent"
-"$program" completion fish >"$archive/completions/kat-agent.fish"
+run_program completion bash >"$archive/completions/kat-agent"
+run_program completion zsh >"$archive/completions/_kat-agent"
+run_program completion fish >"$archive/completions/kat-agent.fish"
 sh deploy/notices.sh >"$archive/libraries"
 gzip -9n "$archive/libraries"
 # etcd comes last, so that it is the link, and the program can be extracted alone.

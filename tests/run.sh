@@ -9,6 +9,7 @@
 #     TESTS   words: only the tests with that name, or else with that text in their names
 #     REPEAT  how often each test runs; every run must pass
 #     BUSY    the number of busy loops beside the tests
+#     EXCUSED a file like excused.txt: a skipped test fails, unless the file lists it
 #
 # As root, each test of tests/wire has a network namespace, so it meets no port or server of another
 # test or of the machine. The namespace has an address and a default route, as most machines do,
@@ -73,6 +74,11 @@ first_error() {
 		found && NF { print substr($0, 1, 200); if (++lines == 4) exit }' "$1"
 }
 
+# Succeeds if a test may be skipped.
+is_excused() {
+	[ -z "$EXCUSED" ] || grep -qf <(sed -n '/^[^#]/s/$/$/p' "$EXCUSED") <<<"$1"
+}
+
 # Runs a line of the list, and records its result.
 run_one() {
 	IFS=$'\t' read -r name directory program run _ <<<"$1"
@@ -98,6 +104,10 @@ run_one() {
 		why=$(first_error "$log" | sed -n '2s/^cannot run: //p')
 	fi
 	[ -z "$why" ] || result=skipped
+	if [ $result = skipped ] && ! is_excused "$name"; then
+		result=FAILED
+		echo "error: skipped without an excuse in $EXCUSED: $why" >>"$log"
+	fi
 	[ $result != FAILED ] || why=$log
 	echo "test $name ... $result"
 	# The clock ticks of the processes that have ended: the test and its servers.
@@ -114,7 +124,7 @@ run_all() {
 
 summarize() {
 	local passed skipped failed settings
-	settings=$(env | grep -E '^(SEED|KAT_(SLOW|SEEDS?|SEQUENCES|FAULT_[A-Z]*))=' | tr '\n' ' ')
+	settings=$(env | grep -E '^(SEED|PREBUILT|KAT_(FULL|SLOW|SEEDS?|SEQUENCES|FAULT_[A-Z]*))=' | tr '\n' ' ')
 	passed=$(grep -c ^ok "$logs/results") skipped=$(grep -c ^skipped "$logs/results")
 	failed=$(grep -c ^FAILED "$logs/results")
 	local unfinished=$(($(wc -l <<<"$tests") - passed - skipped - failed))
@@ -140,8 +150,9 @@ mkdir -p "$logs" && : >"$logs/results" || exit
 echo "$network" | unshare --net ip -batch - 2>/dev/null || network=
 # A login shell has a soft limit of 1,024, which etcd and kat would raise to different values.
 ulimit -n 65536 2>/dev/null || ulimit -n "$(ulimit -Hn)"
-export logs limit network
-export -f run_one first_error
+EXCUSED=${EXCUSED:+$(realpath -e "$EXCUSED")} || exit 2
+export logs limit network EXCUSED
+export -f run_one first_error is_excused
 for _ in $(seq "${BUSY:-0}"); do while kill -0 $$; do :; done 2>/dev/null & done
 
 trap 'summarize; exit 130' INT

@@ -39,7 +39,7 @@ def all_scenarios(peers: Path) -> dict[str, Scenario]:
     def from_etcd(test: Callable[[Release, Path], None], name: str) -> Scenario:
         return Scenario(lambda release: test(release, peers / name), peers / name)
 
-    # `make peers` builds 3.6 and 3.4 only with KAT_SLOW=1.
+    # `make peers` builds 3.6 and 3.4 only with KAT_FULL=1.
     recent = "etcd-3.6" if (peers / "etcd-3.6").exists() else "etcd"
     previous = Path(os.environ.get("KAT_PREVIOUS", "KAT_PREVIOUS"))
     return {
@@ -65,9 +65,9 @@ def select(peers: Path, names: list[str]) -> dict[str, Scenario]:
         if program is None or program.exists():
             selected[name] = known[name]
         elif names:
-            sys.exit(f"error: {name} needs {program}\n  fix: run `KAT_SLOW=1 make helm`")
+            sys.exit(f"error: {name} needs {program}\n  fix: run `KAT_FULL=1 make helm`")
         else:
-            print(f"skipped: {name} needs {program.name}, from `KAT_SLOW=1 make helm`")
+            print(f"skipped: {name} needs {program.name}, from `KAT_FULL=1 make helm`")
     return selected
 
 

@@ -17,6 +17,7 @@ const READ: &[&str] = &[
     ".ci/run",
     "Makefile",
     "README.md",
+    "SECURITY.md",
     "Cargo.toml",
 ];
 /// What is read of a folder; files of other kinds hold data.

@@ -23,7 +23,8 @@ macro_rules! comparison {
         mod $subject {
             use crate::comparison::compare;
             use crate::server::Program;
-            use crate::slow::runs_slow_test;
+            use crate::skip::skip;
+            use crate::slow::is_slow;
 
             #[test]
             fn kat_answers_as_etcd() {
@@ -32,9 +33,10 @@ macro_rules! comparison {
 
             #[test]
             fn etcd_answers_as_etcd() {
-                if runs_slow_test() {
-                    compare(Program::Etcd, &[$($flag),*], &super::$subject);
+                if !is_slow() {
+                    return skip("needs KAT_SLOW=1");
                 }
+                compare(Program::Etcd, &[$($flag),*], &super::$subject);
             }
         }
     };

@@ -1,7 +1,7 @@
 //! From stock etcd to kat and back: in place, one member at a time, with bad input, and with a
 //! crash at each step.
 //!
-//! The tests use etcd 3.7 and 3.5, and with `KAT_SLOW=1` also 3.6 and 3.4. Random requests to a
+//! The tests use etcd 3.7 and 3.5, and with `KAT_FULL=1` also 3.6 and 3.4. Random requests to a
 //! mixed cluster are in `comparison/random/mixed.rs`, its faults in `cluster/faults.rs`.
 
 #![allow(clippy::print_stdout, reason = "a failed test shows how far it came")]
@@ -48,7 +48,7 @@ pub(crate) use members::{await_cluster_version, lead, start, swap};
 pub(crate) use state::State;
 pub(crate) use versions;
 
-/// The older version that is tested without `KAT_SLOW`.
+/// The older version that is tested without `KAT_FULL`.
 const OLDER: Program = Program::Older("3.5");
 
 /// The program that a test is named after; `None` if this run leaves it out.

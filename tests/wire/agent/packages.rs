@@ -158,7 +158,7 @@ fn a_program_with_a_new_glibc_or_another_library_is_not_portable() {
     assert_eq!(is_portable("0", &["-Wl,--no-as-needed", "-lstdc++"]), Some(false));
     // Before glibc 2.36, this does not link.
     assert_ne!(is_portable("arc4random()", &[]), Some(true));
-    let shim = root().join(".cargo/old_glibc.c");
+    let shim = root().join("scripts/old_glibc.c");
     assert_eq!(is_portable("arc4random()", &[shim.to_str().unwrap()]), Some(true));
 }
 

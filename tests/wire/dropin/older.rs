@@ -4,7 +4,7 @@ use std::process::Command;
 
 use super::kat;
 use crate::process::{Folder, peer};
-use crate::slow::is_slow;
+use crate::slow::is_full;
 
 /// Returns the flags that the help of a stock etcd lists.
 fn listed(version: &str) -> Vec<String> {
@@ -16,7 +16,7 @@ fn listed(version: &str) -> Vec<String> {
 
 #[test]
 fn every_flag_of_older_releases_is_known() {
-    for version in if is_slow() { &["3.4", "3.5", "3.6"] as &[_] } else { &["3.5"] } {
+    for version in if is_full() { &["3.4", "3.5", "3.6"] as &[_] } else { &["3.5"] } {
         let flags = listed(version);
         assert!(flags.len() > 70, "{version}: {flags:?}");
         for flag in flags {

@@ -68,20 +68,22 @@ fetch_jemalloc() {
 if [ "$(cat "$to/chosen" 2>/dev/null)" != "$mark" ]; then
 	rm -rf "$to/work" "$to"/*.a "$to"/rocksdb-*
 	mkdir "$to/work"
-	[ "${PREBUILT:-1}" = 0 ] || (cd "$to/work" && fetch_rocksdb; fetch_jemalloc) >"$to/log" 2>&1 || :
+	[ "${PREBUILT:-1}" = 0 ] || [ "$(uname -m)" != x86_64 ] ||
+		(cd "$to/work" && fetch_rocksdb; fetch_jemalloc) >"$to/log" 2>&1 || :
 	rm -rf "$to/work"
 	echo "$mark" >"$to/chosen"
 fi
 
-rocksdb="prebuilt (conda-forge)" jemalloc="prebuilt (Debian)" folder=$prebuilt minutes=8
+rocksdb="prebuilt (conda-forge)" jemalloc="prebuilt (Debian)" folder=$prebuilt
 if [ ! -e "$prebuilt/librocksdb.a" ]; then
 	why="the prebuilt one failed: see $to/log; remove its folder to try again"
 	command -v micromamba >/dev/null || why="with micromamba, it would be fetched"
+	[ "$(uname -m)" = x86_64 ] || why="the prebuilt one is for x86-64"
 	[ "${PREBUILT:-1}" != 0 ] || why=PREBUILT=0
-	rocksdb="compiled ($why)" folder=$compiled minutes=$((minutes + 5))
+	rocksdb="compiled ($why)" folder=$compiled
 fi
-[ -e "$to/libjemalloc_pic.a" ] || jemalloc=compiled minutes=$((minutes + 1))
-echo "==> RocksDB: $rocksdb; jemalloc: $jemalloc; a first build takes about $minutes minutes on 2 cores"
+[ -e "$to/libjemalloc_pic.a" ] || jemalloc=compiled
+echo "==> RocksDB: $rocksdb; jemalloc: $jemalloc"
 [ "$folder" = "$prebuilt" ] || sh "$here/rocksdb.sh" "$folder"
 {
 	echo "export ROCKSDB_LIB_DIR='$folder' ROCKSDB_STATIC=1"

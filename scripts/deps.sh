@@ -1,7 +1,7 @@
 #!/bin/sh
 # Checks the system packages and the Rust version that a build needs. With apt-get, it installs what
-# is missing, as root or with sudo; elsewhere it prints the command. With --check it installs
-# nothing, and looks only for what cargo needs.
+# is missing, as root or with sudo; elsewhere it prints the command. With the argument arm64, it also
+# checks what `make dist` needs to build for arm64 on another architecture.
 set -u
 if [ "$(uname -s)" != Linux ]; then
 	echo "error: kat builds and runs only on Linux, not on $(uname -s)" >&2
@@ -20,7 +20,7 @@ missing=
 # Takes the names of a package in Debian, in Fedora and openSUSE, and in Arch.
 need() { shift $((column - 1)) && missing="${missing% "$1"} $1"; }
 
-# RocksDB needs the first two, and etcd-client the next two.
+# RocksDB needs the first two, and the generated messages the next two.
 [ -n "${CXX:-}" ] || has c++ || need g++ gcc-c++ gcc
 [ -n "${LIBCLANG_PATH:-}" ] || any /usr/lib/llvm*/lib*/libclang.so* /usr/lib/*/libclang.so* \
 	/usr/lib*/libclang.so* /usr/local/lib*/libclang.so* || need libclang-dev clang-devel clang
@@ -29,10 +29,9 @@ protoc=$(command -v "${PROTOC:-protoc}") ||
 any /usr/include/google/protobuf/descriptor.proto "${PROTOC_INCLUDE:-}/google" \
 	"${protoc%/*}/../include/google/protobuf/descriptor.proto" ||
 	need libprotobuf-dev protobuf-devel protobuf
-if [ "${1:-}" = --check ]; then
-	[ -n "$missing" ] || exit 0
-	echo "error: the build needs$missing: run \`make deps\`" >&2
-	exit 1
+if [ "${1:-}" = arm64 ]; then
+	has aarch64-linux-gnu-g++ || need g++-aarch64-linux-gnu gcc-c++-aarch64-linux-gnu aarch64-linux-gnu-gcc
+	has qemu-aarch64-static || need qemu-user-static qemu-user-static qemu-user-static
 fi
 for program in bash curl openssl; do has $program || need $program $program $program; done
 

@@ -22,9 +22,9 @@ flags='-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -include cstd
 	-I rocksdb -I . -DNDEBUG -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
 	-DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
 	-DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT'
-case $(uname -m) in
-x86_64) flags="$flags -march=x86-64" ;;
-aarch64) flags="$flags -march=armv8-a+crc+crypto" ;;
+case $($compiler -dumpmachine) in
+x86_64-*) flags="$flags -march=x86-64" ;;
+aarch64-*) flags="$flags -march=armv8-a+crc+crypto" ;;
 esac
 
 # Each of them takes up to 1.5 GB of memory.
@@ -53,6 +53,6 @@ find "$parts" -name '[0-9][0-9]' | sort | xargs -P "$jobs" -I '{}' sh -euc '
 	touch "$part.done"
 	echo "    $(find "$parts" -name "*.done" | wc -l) of $(find "$parts" -name "[0-9][0-9]" | wc -l)"' '{}'
 rm -f "$to/librocksdb.a"
-ar rcs "$to/librocksdb.a" "$parts"/*.o
+"${AR:-ar}" rcs "$to/librocksdb.a" "$parts"/*.o
 rm -r "$parts"
 echo "$mark" >"$to/compiled"
