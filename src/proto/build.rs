@@ -1,6 +1,7 @@
-//! The build script: compiles the messages and services of `proto/` without a system protoc.
+//! The build script: compiles the messages and services of `proto/` with the system's protoc, which
+//! etcd-client needs too.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const FILES: &[&str] = &[
     "etcd/kv.proto",
@@ -22,20 +23,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for folder in FOLDERS {
         println!("cargo::rerun-if-changed={folder}");
     }
-    let files = FILES.iter().map(|file| format!("files/{file}"));
-    let descriptors = protox::compile(files, FOLDERS)?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // The API reads its methods from it, and the JSON gateway all messages.
-    std::fs::write(out.join("descriptors.bin"), prost_bytes(&descriptors))?;
+    // Clones share a build directory (`Makefile`), and all crates of kat depend on this one.
+    println!("cargo::rerun-if-env-changed=KAT_CHECKOUT");
+    let files = Vec::from_iter(FILES.iter().map(|file| Path::new("files").join(file)));
+    let folders = Vec::from_iter(FOLDERS.iter().map(PathBuf::from));
     tonic_prost_build::configure()
+        // The API reads its methods from this file, and the JSON gateway all messages.
+        .file_descriptor_set_path(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin"))
+        // For protoc before 3.15, as on Ubuntu 22.04.
+        .protoc_arg("--experimental_allow_proto3_optional")
         .bytes(".")
         .btree_map(".kat.archive")
-        .build_client(true)
-        .build_server(true)
-        .compile_fds(descriptors)?;
+        .compile_protos(&files, &folders)?;
     Ok(())
-}
-
-fn prost_bytes(descriptors: &impl prost::Message) -> Vec<u8> {
-    descriptors.encode_to_vec()
 }
