@@ -27,7 +27,15 @@ impl Reader {
                 GRANTS_BYTES_MAX < held.iter().chain([&grant.role]).map(String::len).sum::<usize>()
             }
             Some(AccountChange::RoleGrantPermission(grant)) => {
-                let held = self.permissions_of(&grant.name).unwrap_or_default();
+                let mut held = self.permissions_of(&grant.name).unwrap_or_default();
+                // A grant replaces that of its range, so a full role can still lose access.
+                if let Some(new) = &grant.perm
+                    && let Some(at) = held
+                        .iter()
+                        .position(|it| (&it.key, &it.range_end) == (&new.key, &new.range_end))
+                {
+                    held.swap_remove(at);
+                }
                 GRANTS_BYTES_MAX
                     < held.iter().chain(&grant.perm).map(Message::encoded_len).sum::<usize>()
             }

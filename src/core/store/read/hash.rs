@@ -97,7 +97,8 @@ pub(crate) struct HashWalk {
     rows: View,
     hasher: Hasher,
     /// Whether a key that the hashed revision deleted and put again counts as dead, as in etcd.
-    /// kat 0.5.0 counts it as alive, so this is false while that release may be a member.
+    /// kat 0.5.0 counts it as alive, so this is false while that release may be a member. A
+    /// migrating cluster follows etcd anyway.
     follows_etcd: bool,
     /// The first row that was not looked at.
     next: Vec<u8>,
