@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use tokio::time::sleep;
 
 use super::changes::{
-    Voters, change, is_up, name, refuse_for_stuck, remove_if_learner, voters_down, voters_stuck,
+    Voters, change, is_up, name, promote, refuse_for_stuck, remove_if_learner, voters_down,
+    voters_stuck,
 };
 use super::tokens::{self, Holder, Row};
 use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
@@ -18,7 +19,7 @@ use crate::pki::{Pki, Subject};
 use kat_core::store::Request;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{MemberId, Revision};
-use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
+use kat_proto::kat::log::{MemberAdd, MemberRemove, MemberUpdate};
 use kat_server::errors::{Kind, Report};
 use kat_server::process::START;
 
@@ -143,8 +144,7 @@ pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<S
             let fix = "start the nodes that are down, and run the same command again";
             return Err(Kind::UNSAFE.report(what, fix));
         }
-        let promote = MemberPromote { member: member.id };
-        change(&local.replica, Request::MemberPromote(promote)).await?;
+        promote(&local.replica, &local.peers, member.id).await?;
         tracing::info!(event = "node_joined", node, "{node} is a voter");
     }
     if !row.is_spent {

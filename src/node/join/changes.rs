@@ -10,7 +10,7 @@ use kat_core::replica::{Failure, Outcome, Replica, Unavailable};
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
-use kat_proto::kat::log::MemberRemove;
+use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::Transport;
 
@@ -47,6 +47,23 @@ pub(super) async fn remove_member(
 ) -> Result<(), Report> {
     let request = Request::MemberRemove(MemberRemove { member });
     await_change(replica.change_members_from(&Caller::agent(), request, seen)).await
+}
+
+/// Promotes a learner, unless the voters would then lack a quorum. Nodes may join concurrently, so
+/// the check is repeated on the members that the change applies to.
+pub(super) async fn promote(
+    replica: &Replica,
+    peers: &Transport,
+    member: u64,
+) -> Result<(), Report> {
+    let down = Vec::from_iter(voters_down(replica, peers).iter().map(|it| it.id));
+    let keeps_quorum = move |all: &[Member]| {
+        let voters = all.iter().filter(|it| !it.is_learner || it.id == member);
+        let up = voters.clone().filter(|it| !down.contains(&it.id)).count();
+        Voters { total: voters.count(), up }.tolerance().is_some()
+    };
+    let request = Request::MemberPromote(MemberPromote { member });
+    await_change(replica.change_members_if(&Caller::agent(), request, keeps_quorum)).await
 }
 
 /// Removes a learner, unless it has become a voter.
