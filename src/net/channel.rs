@@ -3,23 +3,34 @@
 use std::io;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use http::Uri;
-use tokio::time::timeout;
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use crate::connector::{Connector, page};
-use crate::tls::ClientTls;
+use crate::io::AnyIo;
+use crate::tls::{ClientTls, await_acceptance, name_refusal};
 
 /// The silence before a ping, on a connection with open calls; etcd refuses more than one in 5 s.
 const PING_EVERY: Duration = Duration::from_secs(6);
 
-/// The time for the answer to a ping; then the connection is closed.
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for the answer to a ping; then the connection is closed. It is the client's default
+/// request timeout, so that a connection that serves calls stays open.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for a connection with its handshake, after which a write can try another endpoint.
+/// The time for a connection with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// After a longer TLS handshake, a call has no time for the round trip that detects a refused
+/// certificate. A refusal then shows as a broken connection.
+const SLOW_HANDSHAKE: Duration = Duration::from_millis(1500);
+
+/// The URL for tonic, which refuses `https` if another crate has turned on its own TLS.
+const UNUSED_URL: &str = "http://unused";
 
 /// The window of a connection whose unread streams must not block the others. Each stream has a
 /// window of its own, which limits the memory.
@@ -31,38 +42,99 @@ pub const WINDOW_BYTES: u32 = 1 << 30;
 /// # Errors
 /// The endpoint is not a URL.
 pub fn connect_to(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
-    channel(endpoint, tls, Duration::MAX, |builder| builder)
+    Ok(Dialer::new(endpoint, tls)?.plain())
 }
 
 /// Makes a channel as [`connect_to`] does, whose watches fail if the server stops answering.
 pub fn with_pings(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
-    channel(endpoint, tls, CONNECT_TIMEOUT, |builder| {
-        builder
+    Ok(Dialer::new(endpoint, tls)?.monitored())
+}
+
+/// Makes channels to one endpoint, each with a connection of its own.
+#[derive(Clone)]
+pub struct Dialer(Destination);
+
+#[derive(Clone)]
+enum Destination {
+    Url(Uri, Box<Connector>),
+    /// A channel that the caller has made. All channels of the dialer are clones of it.
+    Channel(Channel),
+}
+
+impl From<Channel> for Dialer {
+    fn from(channel: Channel) -> Dialer {
+        Dialer(Destination::Channel(channel))
+    }
+}
+
+impl Dialer {
+    /// Takes the arguments of [`connect_to`].
+    pub fn new(endpoint: &str, tls: Option<&ClientTls>) -> Result<Dialer, http::Error> {
+        let connector = Box::new(Connector { tls: tls.map(ClientTls::for_grpc), local: None });
+        Ok(Dialer(Destination::Url(page(&with_scheme(endpoint), "/")?, connector)))
+    }
+
+    /// Makes a channel that waits for a slow server, and sends its first request at once.
+    pub fn plain(&self) -> Channel {
+        self.channel(Endpoint::from_static(UNUSED_URL), Duration::MAX, Duration::ZERO)
+    }
+
+    /// Makes a channel that fails if the server stops answering, or refuses the client certificate.
+    pub fn monitored(&self) -> Channel {
+        let builder = Endpoint::from_static(UNUSED_URL)
             .http2_keep_alive_interval(PING_EVERY)
             .keep_alive_timeout(PING_TIMEOUT)
             .initial_connection_window_size(WINDOW_BYTES)
             // Late frames of dropped streams count as errors, which would close the connection.
-            .http2_max_local_error_reset_streams(None)
-    })
+            .http2_max_local_error_reset_streams(None);
+        self.channel(builder, CONNECT_TIMEOUT, SLOW_HANDSHAKE)
+    }
+
+    fn channel(&self, builder: Endpoint, limit: Duration, slow_after: Duration) -> Channel {
+        let (uri, connector) = match self.0.clone() {
+            Destination::Url(uri, connector) => (uri, *connector),
+            Destination::Channel(channel) => return channel,
+        };
+        let builder = builder.origin(uri.clone());
+        let connect = move || connect(connector.clone(), uri.clone(), limit, slow_after);
+        lazy_channel(&builder, Box::new(move || Box::pin(connect().map_err(name_refusal))))
+    }
 }
 
-fn channel(
-    endpoint: &str,
-    tls: Option<&ClientTls>,
-    connect_timeout: Duration,
-    adjust: fn(Endpoint) -> Endpoint,
-) -> Result<Channel, http::Error> {
-    let uri = page(&with_scheme(endpoint), "/")?;
-    let connector = Connector { tls: tls.map(ClientTls::for_grpc), local: None };
-    // tonic refuses `https` if another crate of the program has turned on its own TLS.
-    let builder = adjust(Endpoint::from_static("http://unused").origin(uri.clone()));
+/// A function that opens a connection.
+pub type Connect = Box<dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn AnyIo>>> + Send>;
+
+/// Makes a channel that connects with its first call. All channels come from here, so that the
+/// HTTP/2 client is compiled only once.
+#[inline(never)]
+pub fn lazy_channel(builder: &Endpoint, connect: Connect) -> Channel {
+    builder.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        connect().map_ok(TokioIo::new)
+    }))
+}
+
+async fn connect(
+    connector: Connector,
+    uri: Uri,
+    limit: Duration,
+    slow_after: Duration,
+) -> io::Result<Box<dyn AnyIo>> {
+    let is_secure = matches!(uri.scheme_str(), Some("https" | "unixs"));
     // The error of tonic's own timeout would not show that no request was sent.
     let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no connection in time"));
-    let connect = move |_: Uri| {
-        let connecting = connector.clone().oneshot(uri.clone());
-        timeout(connect_timeout, connecting).map(move |ended| ended.unwrap_or_else(late))
-    };
-    Ok(builder.connect_with_connector_lazy(tower::service_fn(connect)))
+    loop {
+        let (began, connecting) = (Instant::now(), connector.clone().oneshot(uri.clone()));
+        let io =
+            match timeout(limit, connecting).await.unwrap_or_else(late).map(TokioIo::into_inner) {
+                Ok(io) if is_secure && began.elapsed() < slow_after => await_acceptance(io).await,
+                io => io,
+            };
+        // tonic polls this future only while a call waits. Long after the limit, the result is that
+        // of a call that was dropped, and the current call needs a new one.
+        if began.elapsed() < limit.saturating_add(Duration::from_secs(1)) {
+            return io;
+        }
+    }
 }
 
 impl ClientTls {

@@ -24,6 +24,11 @@ pub trait Filter {
         Ok(())
     }
 
+    /// Returns how many of the next bytes were sent before, and are left out of a plain write.
+    fn skip_sent(&mut self, _length: usize) -> usize {
+        0
+    }
+
     /// Runs after every attempt to write.
     fn on_write(&mut self, _is_ready: bool) {}
 
@@ -63,6 +68,9 @@ impl<I: AsyncWrite + Unpin, F: Filter + Unpin> AsyncWrite for Filtered<I, F> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.filter.check(cx)?;
+        if let skipped @ 1.. = self.filter.skip_sent(bytes.len()) {
+            return Poll::Ready(Ok(skipped));
+        }
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
         self.filter.on_write(written.is_ready());
         written

@@ -1,16 +1,11 @@
 //! The connection to the store: its endpoints, deadlines and retries.
 //!
-//! Every endpoint has its own channel, and one of them is in use until it
-//! fails; a balancing channel would hide which endpoint a failure belongs to.
-//! Neither the client library nor the transport below it repeats a request by
-//! itself, so whatever is sent twice is sent twice here:
-//!
-//! - A read that was not answered goes to the next endpoint.
-//! - A write does so only if the store cannot have seen it: the connection was
-//!   never made, or the store refused it before it reached the log.
+//! Every endpoint has its own channels, and one endpoint is in use until it fails or is late; a
+//! balancing channel would hide which endpoint a failure belongs to. `attempts.rs` has the rules.
 //!
 //! Deliberately not here: waiting for an unreachable store beyond one call.
 
+use std::any::Any;
 use std::fmt;
 use std::future::Future;
 use std::hash::{BuildHasher, RandomState};
@@ -18,22 +13,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use etcd_client::{AuthClient, Client, ConnectOptions, KvClient, LeaseClient, WatchClient};
-use futures::FutureExt;
+use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
-use tower::util::BoxCloneSyncService;
-use tower::{BoxError, ServiceExt as _};
 
-use crate::error::{Error, Obstacle, Result, is_stale_identity};
+use crate::attempts::{AnyCall, AnyResponse, Attempts, Kind};
+use crate::backlog::Backlog;
+use crate::error::{Error, Obstacle, Result};
 use crate::login::{Credentials, Login};
+use crate::route::{Clients, Route};
 use crate::scope::Scope;
+use crate::send_once::SendOnce;
+use kat_net::channel::Dialer;
 use kat_proto::ids::LeaseId;
-
-/// The most logins for one call. Each change of a user or a role can outdate a token.
-const LOGINS_MAX: usize = 16;
 
 /// A longer timeout would overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
@@ -56,23 +49,17 @@ impl Default for Options {
     }
 }
 
-/// The services of one endpoint, ready to call.
-#[derive(Clone)]
-pub(crate) struct Clients {
-    pub(crate) kv: KvClient,
-    pub(crate) lease: LeaseClient,
-    /// Asks for etcd's "has leader" guarantee.
-    pub(crate) watch: WatchClient,
-    /// Which endpoint, for [`Connection::turn_from`].
-    pub(crate) endpoint: usize,
+/// A function that sends one request to the clients of an endpoint. It may run several times, also
+/// concurrently.
+pub(crate) trait Call<T>: Fn(Clients) -> <Self as Call<T>>::Response + Sync {
+    type Response: Future<Output = Result<T, etcd_client::Error>> + Send;
 }
 
-/// A function that sends one request to the clients of an endpoint. It may be called again.
-pub(crate) trait Call<T>: Fn(Clients) -> <Self as Call<T>>::Response {
-    type Response: Future<Output = Result<T, etcd_client::Error>>;
-}
-
-impl<T, F: Fn(Clients) -> R, R: Future<Output = Result<T, etcd_client::Error>>> Call<T> for F {
+impl<T, F, R> Call<T> for F
+where
+    F: Fn(Clients) -> R + Sync,
+    R: Future<Output = Result<T, etcd_client::Error>> + Send,
+{
     type Response = R;
 }
 
@@ -81,7 +68,7 @@ impl<T, F: Fn(Clients) -> R, R: Future<Output = Result<T, etcd_client::Error>>> 
 pub(crate) struct Connection(Arc<Inner>);
 
 struct Inner {
-    endpoints: Vec<Endpoint>,
+    endpoints: Vec<Arc<Route>>,
     current: AtomicUsize,
     request_timeout: Duration,
     login: Option<Arc<Login>>,
@@ -91,21 +78,8 @@ struct Inner {
     next_lease: Mutex<Option<LeaseId>>,
     /// Whether the last call came through; a change is logged, once.
     reachable: AtomicBool,
-}
-
-/// One endpoint.
-struct Endpoint {
-    name: String,
-    /// They send the token.
-    clients: Clients,
-    /// It sends none: etcd refuses a login with an invalid one.
-    auth: AuthClient,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Kind {
-    Read,
-    Write,
+    /// The bytes of the unread events of all watches.
+    backlog_bytes: Arc<AtomicUsize>,
 }
 
 impl fmt::Debug for Connection {
@@ -115,22 +89,18 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Uses these channels, each with the name of its endpoint.
+    /// Uses these endpoints, each with its name.
     pub(crate) fn over(
-        channels: &[(String, Channel)],
+        endpoints: Vec<(String, Dialer)>,
         options: Options,
         scope: Scope,
     ) -> Connection {
         let Options { request_timeout, credentials } = options;
         let request_timeout = request_timeout.min(TIMEOUT_MAX);
         let login = credentials.map(|it| Login::new(it, request_timeout));
-        let new = |(index, (name, channel)): (usize, &(String, Channel))| Endpoint {
-            name: name.clone(),
-            clients: Clients::new(index, channel, login.clone()),
-            auth: client(channel).auth_client(),
-        };
+        let new = |(index, (name, dial))| Arc::new(Route::new(index, name, dial, login.clone()));
         Connection(Arc::new(Inner {
-            endpoints: channels.iter().enumerate().map(new).collect(),
+            endpoints: endpoints.into_iter().enumerate().map(new).collect(),
             current: AtomicUsize::new(0),
             request_timeout,
             login,
@@ -138,37 +108,51 @@ impl Connection {
             closed: CancellationToken::new(),
             next_lease: Mutex::default(),
             reachable: AtomicBool::new(true),
+            backlog_bytes: Arc::default(),
         }))
     }
 
-    /// When a call that begins now must end.
-    pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.0.request_timeout
-    }
-
     /// Calls what changes nothing; `doing` names it in errors.
-    pub(crate) async fn read<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.read_until(self.deadline(), doing, call).await
-    }
-
-    /// Reads with a deadline of its own.
-    pub(crate) async fn read_until<T>(
-        &self,
-        deadline: Instant,
-        doing: &str,
-        call: impl Call<T>,
-    ) -> Result<T> {
-        self.unless_closed(self.attempts(Kind::Read, deadline, doing, call)).await
+    pub(crate) async fn read<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+        self.call(Kind::Read, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
     /// Calls what changes something.
-    pub(crate) async fn write<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.unless_closed(self.attempts(Kind::Write, self.deadline(), doing, call)).await
+    pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+        let kind = Kind::Write(SendOnce::default());
+        self.call(kind, self.0.request_timeout, &self.0.closed, doing, call).await
+    }
+
+    /// Calls what may change something, and may take any time.
+    pub(crate) async fn write_without_timeout<T: Any + Send>(
+        &self,
+        doing: &str,
+        call: impl Call<T>,
+    ) -> Result<T> {
+        self.call(Kind::Write(SendOnce::default()), TIMEOUT_MAX, &self.0.closed, doing, call).await
+    }
+
+    /// Sends a keep-alive, which may take all the time that its lease has `left`.
+    pub(crate) async fn keep_alive<T: Any + Send>(
+        &self,
+        left: Duration,
+        call: impl Call<T>,
+    ) -> Result<T> {
+        self.call(Kind::KeepAlive, left, &self.0.closed, "keep a lease alive", call).await
     }
 
     /// Calls what may be sent twice, even after the connection was closed.
-    pub(crate) async fn repeat_after_close<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.attempts(Kind::Read, self.deadline(), doing, call).await
+    pub(crate) async fn repeat_after_close<T: Any + Send>(
+        &self,
+        doing: &str,
+        call: impl Call<T>,
+    ) -> Result<T> {
+        self.call(Kind::Read, self.0.request_timeout, &CancellationToken::new(), doing, call).await
+    }
+
+    /// Returns an empty queue for the events of a watch.
+    pub(crate) fn backlog(&self) -> Backlog {
+        Backlog::new(Arc::clone(&self.0.backlog_bytes))
     }
 
     /// Ends all calls, and the scope.
@@ -198,138 +182,72 @@ impl Connection {
 
     /// Leaves an endpoint that failed, unless another call did so already.
     pub(crate) fn turn_from(&self, endpoint: usize) {
-        let next = (endpoint + 1) % self.0.endpoints.len();
-        let turn =
-            self.0.current.compare_exchange(endpoint, next, Ordering::Relaxed, Ordering::Relaxed);
-        turn.ok();
+        self.turn(endpoint, (endpoint + 1) % self.0.endpoints.len());
     }
 
-    async fn unless_closed<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            biased;
-            () = self.0.closed.cancelled() => Err(Error::Closed),
-            done = work => done,
-        }
+    fn turn(&self, from: usize, to: usize) {
+        self.0.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed).ok();
     }
 
-    /// Goes from endpoint to endpoint, and once more to the first: a connection
-    /// may break by the very call that finds it old.
-    async fn attempts<T>(
+    async fn call<T: Any + Send>(
         &self,
         kind: Kind,
-        deadline: Instant,
+        timeout: Duration,
+        closed: &CancellationToken,
         doing: &str,
         call: impl Call<T>,
     ) -> Result<T> {
-        let total = self.0.endpoints.len();
-        let (mut tried, mut logins) = (0, 0);
-        loop {
-            let current = self.0.current.load(Ordering::Relaxed);
-            let endpoint = &self.0.endpoints[current];
-            let times = [share(deadline, total.saturating_sub(tried)), deadline];
-            let mut token = None;
-            let attempt = self.attempt(endpoint, (kind, times), doing, &call, &mut token);
-            let error = match Box::pin(attempt).await {
-                Ok(answer) => return Ok(self.reached(answer)),
-                Err(error) => error,
-            };
-            let sent = self.0.login.as_ref().zip(token);
-            if self.0.login.is_some() && is_stale_identity(&error) && logins < LOGINS_MAX {
-                logins += 1;
-                sent.inspect(|(login, token)| login.reject(*token));
-                continue;
-            }
-            let Error::Unavailable { why, maybe_applied, .. } = error else {
-                return self.reached(Err(error));
-            };
-            tried += 1;
-            self.turn_from(current);
-            if maybe_applied || tried > total || Instant::now() >= deadline {
-                if let Some((login, token)) = sent.filter(|_| why == Obstacle::TimedOut) {
-                    // A restored etcd waits for the log index in a token of the old cluster.
-                    login.refresh(token, &endpoint.name, &endpoint.auth);
-                }
-                return Err(self.missed(why, error));
-            }
-        }
+        let call = |clients| call(clients).map_ok(|it| Box::new(it) as AnyResponse).boxed();
+        let response = self.call_any(kind, timeout, closed, doing, &call).boxed().await?;
+        Ok(*response.downcast().expect("the call has made the response"))
     }
 
-    /// Calls one endpoint, and notes the number of the token that it sends. Only a write that was
-    /// sent may take more than the endpoint's share of the time.
-    async fn attempt<T>(
+    async fn call_any(
         &self,
-        Endpoint { name, clients, auth }: &Endpoint,
-        (kind, [share, deadline]): (Kind, [Instant; 2]),
+        kind: Kind,
+        timeout: Duration,
+        closed: &CancellationToken,
         doing: &str,
-        call: &impl Call<T>,
-        token: &mut Option<u64>,
-    ) -> Result<T> {
-        let (is_write, doing) = (kind == Kind::Write, || format!("{doing} at {name}"));
-        if let Some(login) = &self.0.login {
-            let number = timeout_at(share, login.ensure(name, auth)).await;
-            *token = Some(number.unwrap_or_else(|_| Err(Error::timed_out(&doing(), false)))?);
-        }
-        match timeout_at(if is_write { deadline } else { share }, call(clients.clone())).await {
-            Ok(done) => done.map_err(|error| Error::from_client(&error, &doing(), is_write)),
-            Err(_) => Err(Error::timed_out(&doing(), is_write)),
-        }
-    }
-
-    fn reached<T>(&self, answer: T) -> T {
-        if !self.0.reachable.swap(true, Ordering::Relaxed) {
-            tracing::info!(event = "store_reachable", "store reachable again");
-        }
-        answer
-    }
-
-    fn missed(&self, why: Obstacle, error: Error) -> Error {
-        let is_away = why != Obstacle::Overloaded;
-        if is_away && self.0.reachable.swap(false, Ordering::Relaxed) {
-            tracing::warn!(event = "store_unreachable", %error, "store unreachable");
-        }
-        error
-    }
-}
-
-/// An ordinary etcd client over a channel to a store.
-pub fn client(channel: &Channel) -> Client {
-    client_with(etcd_client::Channel::Tonic(channel.clone()), ConnectOptions::new())
-}
-
-fn client_with(channel: etcd_client::Channel, options: ConnectOptions) -> Client {
-    Client::from_channel(channel, Some(options))
-        .now_or_never()
-        .and_then(Result::ok)
-        .expect("a client without a user needs no token")
-}
-
-impl Clients {
-    fn new(endpoint: usize, channel: &Channel, login: Option<Arc<Login>>) -> Clients {
-        let add_token = move |mut request: http::Request<tonic::body::Body>| {
-            if let Some(token) = login.as_deref().and_then(Login::token) {
-                request.headers_mut().insert("token", token);
-            }
-            request
+        call: &AnyCall<'_>,
+    ) -> Result<AnyResponse> {
+        let attempts = Attempts {
+            routes: &self.0.endpoints,
+            login: self.0.login.as_ref(),
+            kind: &kind,
+            deadline: Instant::now() + timeout,
+            request_timeout: self.0.request_timeout,
+            doing,
         };
-        let service = channel.clone().map_request(add_token).map_err(BoxError::from);
-        let channel = etcd_client::Channel::Custom(BoxCloneSyncService::new(service));
-        let plain = client_with(channel.clone(), ConnectOptions::new());
-        let with_leader = client_with(channel, ConnectOptions::new().with_require_leader(true));
-        // As in etcd's own client, a response may be of any size.
-        Clients {
-            kv: plain.kv_client().max_decoding_message_size(usize::MAX),
-            lease: plain.lease_client(),
-            watch: with_leader.watch_client().max_decoding_message_size(usize::MAX),
-            endpoint,
+        let first = self.0.current.load(Ordering::Relaxed);
+        let ended = closed.run_until_cancelled(attempts.run(first, call)).await;
+        let (result, next) = ended.unwrap_or((Err(Error::Closed), first));
+        self.turn(first, next);
+        self.log_reachability(result.as_ref().err());
+        match (result, kind) {
+            // The client was closed, or another attempt has failed, while the write was under way.
+            (Err(error), Kind::Write(write)) if write.finish() && !error.maybe_applied() => {
+                let (why, detail) = (Obstacle::Unreachable, format!("{doing}: {error}"));
+                Err(Error::Unavailable { why, maybe_applied: true, detail })
+            }
+            (result, _) => result,
         }
     }
-}
 
-/// An equal part of the time that is left, for each endpoint not yet tried.
-fn share(deadline: Instant, untried: usize) -> Instant {
-    let now = Instant::now();
-    let parts = u32::try_from(untried.max(1)).unwrap_or(u32::MAX);
-    now + deadline.saturating_duration_since(now) / parts
+    fn log_reachability(&self, error: Option<&Error>) {
+        match error {
+            Some(Error::Closed | Error::Unavailable { why: Obstacle::Overloaded, .. }) => {}
+            Some(error @ Error::Unavailable { .. }) => {
+                if self.0.reachable.swap(false, Ordering::Relaxed) {
+                    tracing::warn!(event = "store_unreachable", %error, "store unreachable");
+                }
+            }
+            _ => {
+                if !self.0.reachable.swap(true, Ordering::Relaxed) {
+                    tracing::info!(event = "store_reachable", "store reachable again");
+                }
+            }
+        }
+    }
 }
 
 /// Exponential backoff with jitter, so that clients do not retry all at once.

@@ -9,12 +9,13 @@ use etcd_client::{Compare as Check, CompareOp, PutOptions, Txn, TxnOp};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{Backoff, Clients, Connection, until_available};
+use crate::connection::{Backoff, Connection, until_available};
 use crate::error::{Error, Result, is_lease_gone};
 use crate::leadership::{Elected, Leadership};
 use crate::lease::{Lease, LostReason, is_alive};
 use crate::observer::{self, LeaderStream};
 use crate::queue::{Leader, Queue};
+use crate::route::Clients;
 use crate::source::{Source, Target};
 use crate::types::LEADER_ELECTION;
 use kat_proto::ids::{LeaseId, Revision};
@@ -67,22 +68,40 @@ impl Election {
         loop {
             let grant = until_available(|| Lease::grant(&connection, ttl_seconds, withdrawn));
             let lease = withdrawn.run_until_cancelled(grant).await.ok_or(Error::Closed)??;
-            let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
-            let (connection, prefix, lease_id) =
-                (connection.clone(), self.prefix.clone(), lease.id);
-            let place = Place { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id };
+            let (lost, place) = (lease.tenure.lost.clone(), self.place(lease.id)?);
             let won = lost.run_until_cancelled(Box::pin(place.await_first(leader_id))).await;
             if let Some(won) = won.filter(|_| !lost.is_cancelled())
-                && let Some((Leader { id: leader_id, key, create_revision }, read_at)) = won?
+                && let Some((leader, read_at)) = won?
             {
-                let guard = async move { tenure.end(place.guard(read_at).await) };
-                tokio::spawn(lost.clone().run_until_cancelled_owned(guard));
-                return Ok(Leadership { lost, key, create_revision, lease_id, leader_id, lease });
+                return Ok(place.hold(leader, read_at, lease));
             }
-            tracing::debug!(lease = %lease_id, "the candidacy has ended");
+            tracing::debug!(lease = %lease.id, "the candidacy has ended");
             // The process of a withdrawn candidate may end now, and must not leave its key.
             lease.release().await.ok();
         }
+    }
+
+    /// Takes the first place if the queue is empty. Unlike [`Election::win`], it repeats no call.
+    pub(crate) async fn try_win(&self, ttl_seconds: i64) -> Result<Option<Leadership>> {
+        let connection = self.connection.clone()?;
+        // A caller that polls a held lock writes nothing, and is in no other candidate's way.
+        if self.leader().await?.is_some() {
+            return Ok(None);
+        }
+        let lease = Lease::grant(&connection, ttl_seconds, connection.ended()).await?;
+        let place = self.place(lease.id)?;
+        place.enter("").await?;
+        let queue = Queue::read(&connection, &self.prefix, Revision(0)).await?;
+        match queue.leader() {
+            _ if lease.tenure.lost.is_cancelled() => Err(Error::timed_out("take a lock", false)),
+            Some(it) if it.key == place.key => Ok(Some(place.hold(it, queue.revision, lease))),
+            _ => lease.release().await.map(|()| None),
+        }
+    }
+
+    fn place(&self, lease_id: LeaseId) -> Result<Place> {
+        let (connection, prefix) = (self.connection.clone()?, self.prefix.clone());
+        Ok(Place { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id })
     }
 }
 
@@ -95,6 +114,15 @@ struct Place {
 }
 
 impl Place {
+    /// Begins the leadership of a key that was first at revision `read_at`.
+    fn hold(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
+        let Leader { id: leader_id, key, create_revision } = leader;
+        let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
+        let guard = async move { tenure.end(self.guard(read_at).await) };
+        tokio::spawn(lost.clone().run_until_cancelled_owned(guard));
+        Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }
+    }
+
     /// Enters the queue, and returns a revision at which the key was first; `None` if it is gone.
     async fn await_first(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
         until_available(|| self.enter(value)).await?;
@@ -133,12 +161,12 @@ impl Place {
 
     /// Waits until a key may have changed after a revision. Returns true if it has left the queue.
     async fn await_change(&self, key: &str, after: Revision) -> Result<bool> {
-        let target = Target::Key(key.to_owned());
+        let target = Target::key(key);
         let changed = async {
             let mut source = Source::open(&self.connection, &target, Revision(after.0 + 1)).await?;
             loop {
-                if let Some(event) = source.next().await?.events().first() {
-                    return Ok(event.kv().is_some_and(|kv| kv.lease() == 0));
+                if let Some(event) = source.next().await?.events.first() {
+                    return Ok(event.kv.as_ref().is_some_and(|kv| kv.lease == 0));
                 }
             }
         };

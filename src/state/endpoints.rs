@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use http::Uri;
-use tonic::transport::Channel;
 
 use crate::error::{Error, Result};
-use kat_net::channel::with_pings;
+use kat_net::channel::Dialer;
 use kat_net::tls::{ClientTls, TlsOptions};
 
 /// The PEM files of a client. They are read for each new connection, so they can be renewed.
@@ -34,11 +33,11 @@ impl TlsFiles {
     }
 }
 
-/// Makes a channel for each endpoint, which connects with its first call.
-pub(crate) fn channels(
+/// Makes a dialer for each endpoint.
+pub(crate) fn dialers(
     endpoints: &[String],
     files: Option<&TlsFiles>,
-) -> Result<Vec<(String, Channel)>> {
+) -> Result<Vec<(String, Dialer)>> {
     if endpoints.is_empty() {
         return Err(Error::misuse("no store endpoint is configured"));
     }
@@ -49,11 +48,11 @@ pub(crate) fn channels(
         false if files.is_some() => return Err(Error::misuse("no endpoint begins with https://")),
         false => None,
     };
-    let channel = |(endpoint, url): (&String, String)| {
-        let channel = with_pings(&url, tls.as_ref()).map_err(|why| invalid(endpoint, why))?;
-        Ok((endpoint.clone(), channel))
+    let dialer = |(endpoint, url): (&String, String)| {
+        let dialer = Dialer::new(&url, tls.as_ref()).map_err(|why| invalid(endpoint, why))?;
+        Ok((endpoint.clone(), dialer))
     };
-    endpoints.iter().zip(urls).map(channel).collect()
+    endpoints.iter().zip(urls).map(dialer).collect()
 }
 
 /// Completes an endpoint with its scheme and its port.

@@ -7,10 +7,17 @@
 use thiserror::Error;
 use tonic::{Code, ConnectError, Status};
 
+use kat_net::tls::CERTIFICATE_REFUSED;
 use kat_proto::ids::Revision;
 use kat_proto::report::causes;
 
 pub(crate) const LEASE_GONE: &str = "etcdserver: requested lease not found";
+
+/// The end of the text of a failed write that may have been applied.
+const MAYBE_APPLIED: &str = " (it may have been applied)";
+
+/// The start of the text of a call on a session that has ended.
+pub(crate) const SESSION_ENDED: &str = "the session has ended";
 
 /// What a call of the store returns.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -18,7 +25,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
-    /// The call makes no sense: the caller's code must change.
+    /// The call makes no sense: the caller's code must change. The exception is a call on a session
+    /// that has ended, which [`Error::is_session_lost`] identifies.
     #[error("{what}")]
     Misuse {
         /// What makes no sense.
@@ -31,7 +39,7 @@ pub enum Error {
         compact_revision: Revision,
     },
     /// Not now: wait and try again.
-    #[error("{why}: {detail}{}", if *.maybe_applied { " (it may have been applied)" } else { "" })]
+    #[error("{why}: {detail}{}", if *.maybe_applied { MAYBE_APPLIED } else { "" })]
     Unavailable {
         /// What is in the way.
         why: Obstacle,
@@ -64,7 +72,7 @@ pub enum Error {
 /// What is in the way of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Obstacle {
-    /// No endpoint answers, or the connection broke.
+    /// No endpoint answers, the connection broke, or the server refuses the client certificate.
     #[error("store unreachable")]
     Unreachable,
     /// The store answers, but has no raft leader.
@@ -115,6 +123,8 @@ enum Meaning {
     Unavailable(Obstacle, bool),
     Denied(Denial),
     Operator(Fault),
+    /// etcd applies the write that crosses its quota, and then reports this.
+    QuotaExceeded,
 }
 
 impl Error {
@@ -131,6 +141,27 @@ impl Error {
     /// Whether the same call may succeed later.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Error::Unavailable { .. })
+    }
+
+    /// Returns whether a failed write may have changed the store anyway, or may still change it.
+    /// If not, the write is safe to repeat.
+    pub fn maybe_applied(&self) -> bool {
+        match self {
+            Error::Unavailable { maybe_applied, .. } => *maybe_applied,
+            Error::Operator { detail, .. } => detail.ends_with(MAYBE_APPLIED),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a call failed because its [`Session`](crate::Session) has ended. The call
+    /// has changed nothing, and needs a new session.
+    pub fn is_session_lost(&self) -> bool {
+        matches!(self, Error::Misuse { what }
+            if what.starts_with(SESSION_ENDED) || what.ends_with(LEASE_GONE))
+    }
+
+    pub(crate) fn is_certificate_refused(&self) -> bool {
+        matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(CERTIFICATE_REFUSED))
     }
 
     /// No answer within the deadline; `doing` names what was waited for.
@@ -170,6 +201,10 @@ impl Meaning {
             }
             Meaning::Denied(why) => Error::Denied { why, detail },
             Meaning::Operator(why) => Error::Operator { why, detail },
+            Meaning::QuotaExceeded => {
+                let detail = if is_write { detail + MAYBE_APPLIED } else { detail };
+                Error::Operator { why: Fault::NoSpace, detail }
+            }
         }
     }
 }
@@ -214,12 +249,7 @@ pub(crate) fn is_auth_off(error: &etcd_client::Error) -> bool {
 
 /// Whether the lease that a write named does not exist.
 pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
-    match error {
-        etcd_client::Error::GRpcStatus(status) => status.message() == LEASE_GONE,
-        // The client's own words for a keep-alive that was answered with 0.
-        etcd_client::Error::LeaseKeepAliveError(said) => said == "lease not found",
-        _ => false,
-    }
+    matches!(error, etcd_client::Error::GRpcStatus(status) if status.message() == LEASE_GONE)
 }
 
 fn by_text(text: &str) -> Option<Meaning> {
@@ -232,7 +262,7 @@ fn by_text(text: &str) -> Option<Meaning> {
         | "revision of auth store is old"
         | "user name is empty"
         | "authentication failed, invalid user ID or password" => Meaning::Denied(Denial::Identity),
-        "mvcc: database space exceeded" | "no space" => Meaning::Operator(Fault::NoSpace),
+        "mvcc: database space exceeded" | "no space" => Meaning::QuotaExceeded,
         "corrupt cluster" => Meaning::Operator(Fault::Corrupt),
         "cluster ID mismatch" => Meaning::Operator(Fault::ClusterMismatch),
         "the member has been permanently removed from the cluster" => {

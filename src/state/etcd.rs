@@ -7,25 +7,30 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use etcd_client::{Client, DeleteOptions, GetOptions};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::checks::{check_key, check_start};
-use crate::connection::{Clients, Connection, Options};
+use crate::connection::{Connection, Options};
 use crate::election::Election;
-use crate::endpoints::{TlsFiles, channels};
+use crate::endpoints::{TlsFiles, dialers};
 use crate::error::{Error, Result};
-use crate::keys::{self, key_value, revision};
-use crate::leadership::{Leadership, Lock};
+use crate::keys::{self, end_of, first_key, key_value, revision};
+use crate::leadership::{Elected, Leadership, Lock};
 use crate::observer::LeaderStream;
+use crate::pages::{self, Pages};
+use crate::raw;
+use crate::route::Clients;
 use crate::scope::Scope;
 use crate::session::Session;
 use crate::source::Target;
 use crate::store::StateStore;
-use crate::types::{Compare, KV, LEADER_ELECTION, Listing, Op, TxnResult};
+use crate::types::{Compare, KV, LEADER_ELECTION, Listing, Op, OpResult, TxnResult};
 use crate::view::View;
 use crate::watch::{self, WatchStream};
+use kat_net::channel::Dialer;
 use kat_proto::ids::{LeaseId, Revision};
 
 /// A client of a store that speaks etcd's v3 API. Clones share its connections and its login.
@@ -56,7 +61,7 @@ impl EtcdStore {
     /// Must run within the async runtime. A store that cannot be reached shows
     /// in the calls, as [`Error::Unavailable`].
     pub fn connect(endpoints: &[String], options: Options) -> Result<EtcdStore> {
-        Ok(EtcdStore::over_each(&channels(endpoints, None)?, options))
+        Ok(EtcdStore::new(dialers(endpoints, None)?, options, Scope::default()))
     }
 
     /// Connects like [`EtcdStore::connect`], with a CA or a client certificate. An endpoint without
@@ -66,7 +71,7 @@ impl EtcdStore {
         options: Options,
         tls: &TlsFiles,
     ) -> Result<EtcdStore> {
-        Ok(EtcdStore::over_each(&channels(endpoints, Some(tls))?, options))
+        Ok(EtcdStore::new(dialers(endpoints, Some(tls))?, options, Scope::default()))
     }
 
     /// Reaches a store over a channel that leads to it.
@@ -77,14 +82,79 @@ impl EtcdStore {
     /// Reaches an embedded member, whose stop ends the scope.
     #[doc(hidden)]
     pub fn within(scope: &Scope, channel: &Channel) -> EtcdStore {
-        let channel = ("the embedded store".to_owned(), channel.clone());
-        EtcdStore::new(Connection::over(&[channel], Options::default(), scope.inner()))
+        let endpoint = ("the embedded store".to_owned(), Dialer::from(channel.clone()));
+        EtcdStore::new(vec![endpoint], Options::default(), scope.inner())
     }
 
     /// Reaches a store over one of several channels, each with the name of its endpoint.
     /// There must be at least one.
     pub fn over_each(channels: &[(String, Channel)], options: Options) -> EtcdStore {
-        EtcdStore::new(Connection::over(channels, options, Scope::default()))
+        let endpoints = channels.iter().cloned().map(|(name, channel)| (name, channel.into()));
+        EtcdStore::new(endpoints.collect(), options, Scope::default())
+    }
+
+    /// Counts the keys that start with `prefix`.
+    pub async fn count(&self, prefix: &str) -> Result<u64> {
+        let call = |mut clients: Clients| async move {
+            let options = GetOptions::new().with_range(end_of(prefix)).with_count_only();
+            Ok(clients.kv.get(first_key(prefix), Some(options)).await?.count().unsigned_abs())
+        };
+        self.connection()?.read(&format!("count {prefix:?}"), call).await
+    }
+
+    /// Returns the keys that start with `prefix` as pages, without a call.
+    pub fn list_pages(&self, prefix: &str) -> Pages {
+        Pages::new(self.connection(), prefix, |kv| Some(key_value(kv)))
+    }
+
+    /// Deletes all keys that start with `prefix` in one revision, and returns their number. An
+    /// empty prefix is refused, because it would delete every key.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
+        if prefix.is_empty() {
+            return Err(Error::misuse("the prefix is empty, which would delete every key"));
+        }
+        let call = |mut clients: Clients| async move {
+            let options = DeleteOptions::new().with_range(end_of(prefix));
+            Ok(clients.kv.delete(prefix, Some(options)).await?.deleted().unsigned_abs())
+        };
+        self.connection()?.write(&format!("delete the prefix {prefix:?}"), call).await
+    }
+
+    /// Reads a key, and stores the value that `change` returns if the key is still unchanged.
+    /// If `change` returns `None`, nothing is written. Returns the key as the call has left it.
+    ///
+    /// Only a failed compare runs `change` again, with the newer key. Every error ends the call,
+    /// also one that [may have been applied](Error::maybe_applied). Like `put`, the write detaches
+    /// the key from its session.
+    pub async fn update(
+        &self,
+        key: &str,
+        mut change: impl FnMut(Option<&KV>) -> Option<Vec<u8>>,
+    ) -> Result<Option<KV>> {
+        let mut current = self.get(key).await?;
+        while let Some(value) = change(current.as_ref()) {
+            let expected_version = current.map_or(Revision(0), |kv| kv.version);
+            let (unchanged, put) =
+                (Compare { key: key.into(), expected_version }, [Op::put(key, value)]);
+            let mut result = self.do_transaction(&[unchanged], &put, &[Op::get(key)]).await?;
+            let [Op { key, value, .. }] = put;
+            current = match result.results.pop() {
+                _ if result.committed => {
+                    return Ok(Some(KV { key, value, version: result.revision }));
+                }
+                Some(OpResult::Get(newer)) => newer,
+                _ => return Err(Error::misuse("the response does not match the request")),
+            };
+        }
+        Ok(current)
+    }
+
+    /// Returns a client for the whole etcd API, with this client's endpoints, TLS and login.
+    ///
+    /// Its calls have no timeout, because some take long. Each is treated as a write, and goes to
+    /// another endpoint only if it was not applied. Its streams do not resume, and outlive `close`.
+    pub fn client(&self) -> Result<Client> {
+        self.connection().map(raw::client)
     }
 
     /// Lists a prefix, and keeps that copy current.
@@ -109,14 +179,21 @@ impl EtcdStore {
         Ok(Lock { lost: held.lost.clone(), held })
     }
 
+    /// Takes the lock of [`EtcdStore::lock`] if it is free, and otherwise returns `None`. It fails
+    /// instead of waiting for an unavailable store.
+    pub async fn try_lock(&self, name: &str, ttl_seconds: i64) -> Result<Option<Lock>> {
+        let held = self.election(name).try_win(ttl_seconds).await?;
+        Ok(held.map(|held| Lock { lost: held.lost.clone(), held: Elected(held) }))
+    }
+
     /// Gives later leases ids that differ from this one only in the last 16 bits.
     #[doc(hidden)]
     pub fn number_leases(&self, first: LeaseId) {
         self.connection().iter().for_each(|connection| connection.number_leases(first));
     }
 
-    fn new(connection: Connection) -> EtcdStore {
-        let (scope, connection) = (connection.scope().clone(), Mutex::new(Some(connection)));
+    fn new(endpoints: Vec<(String, Dialer)>, options: Options, scope: Scope) -> EtcdStore {
+        let connection = Mutex::new(Some(Connection::over(endpoints, options, scope.clone())));
         EtcdStore(Arc::new(Inner { connection, scope, candidacy: Mutex::default() }))
     }
 
@@ -159,18 +236,18 @@ impl StateStore for EtcdStore {
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing> {
-        keys::list(&self.connection()?, prefix, |kv| Some(key_value(kv))).await
+        pages::list(&self.connection()?, prefix, |kv| Some(key_value(kv))).await
     }
 
     async fn watch_key(&self, key: &str, start: Revision) -> Result<WatchStream> {
         check_key(key)?;
         check_start(start)?;
-        watch::open(&self.connection()?, Target::Key(key.to_owned()), start).await
+        watch::open(&self.connection()?, Target::key(key), start).await
     }
 
     async fn watch_prefix(&self, prefix: &str, start: Revision) -> Result<WatchStream> {
         check_start(start)?;
-        watch::open(&self.connection()?, Target::Prefix(prefix.to_owned()), start).await
+        watch::open(&self.connection()?, Target::prefix(prefix), start).await
     }
 
     async fn do_transaction(

@@ -1,22 +1,14 @@
-//! Lists and transactions: their requests, and the translation of their responses.
+//! Keys and transactions: their requests, and the translation of their responses.
 
-use etcd_client::{Compare as Check, CompareOp, GetOptions, KeyValue, PutOptions};
+use etcd_client::{Compare as Check, CompareOp, KeyValue, PutOptions};
 use etcd_client::{Txn, TxnOp, TxnOpResponse};
 
 use crate::checks::check_transaction;
-use crate::connection::{Clients, Connection};
-use crate::error::{Error, Obstacle, Result};
-use crate::types::{Compare, KV, Listing, Op, OpResult, OpType, TxnResult};
+use crate::connection::Connection;
+use crate::error::{Error, Result};
+use crate::route::Clients;
+use crate::types::{Compare, KV, Op, OpResult, OpType, TxnResult};
 use kat_proto::ids::{LeaseId, Revision};
-
-/// The keys of the first page, and the most of a later one.
-const PAGE_KEYS_FIRST: usize = 8;
-const PAGE_KEYS_MAX: usize = 1_000;
-/// The aim for the size of a page, which must arrive within one deadline.
-const PAGE_BYTES: usize = 4 << 20;
-
-/// Translates a key of a list, or leaves it out.
-type Translate = fn(&KeyValue) -> Option<Result<KV>>;
 
 pub(crate) fn revision(header: Option<&etcd_client::ResponseHeader>) -> Revision {
     Revision(header.map_or(0, etcd_client::ResponseHeader::revision))
@@ -28,59 +20,13 @@ pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
     Ok(KV { key, value: kv.value().to_vec(), version: Revision(kv.mod_revision()) })
 }
 
-/// Reads a prefix at one revision, and once more if a compaction or a restore removes that.
-pub(crate) async fn list(
-    connection: &Connection,
-    prefix: &str,
-    each: Translate,
-) -> Result<Listing> {
-    match read_pages(connection, prefix, each).await {
-        Err(Error::Compacted { .. }) => read_pages(connection, prefix, each).await,
-        listed => listed,
-    }
-}
-
-async fn read_pages(connection: &Connection, prefix: &str, each: Translate) -> Result<Listing> {
-    let (doing, end, mut count) = (format!("list {prefix:?}"), end_of(prefix), PAGE_KEYS_FIRST);
-    let (mut from, mut page_bytes) = (first_key(prefix).to_vec(), PAGE_BYTES);
-    let mut listing = Listing { items: Vec::new(), revision: Revision(0) };
-    loop {
-        let (from_here, end, at) = (&from[..], &end[..], listing.revision.0);
-        let call = |mut clients: Clients| async move {
-            let options = GetOptions::new().with_range(end).with_limit(count as i64);
-            clients.kv.get(from_here, Some(options.with_revision(at))).await
-        };
-        let gone = Error::Compacted { compact_revision: Revision(at + 1) };
-        let page = match connection.read(&doing, call).await {
-            Err(Error::Compacted { .. }) => return Err(gone),
-            Err(Error::Misuse { what }) if what.ends_with("future revision") => return Err(gone),
-            // The link may be slow, or the values much larger than those of the page before.
-            Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if at != 0 && 1 < count => {
-                (count, page_bytes) = (count.div_ceil(16), page_bytes / 2);
-                continue;
-            }
-            page => page?,
-        };
-        if at == 0 {
-            listing.revision = revision(page.header());
-        }
-        for kv in page.kvs().iter().filter_map(each) {
-            listing.items.push(kv?);
-        }
-        let Some(last) = page.kvs().last().filter(|_| page.more()) else { return Ok(listing) };
-        from = [last.key(), &[0]].concat();
-        let bytes: usize = page.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum();
-        count = (page_bytes / bytes.div_ceil(count)).clamp(1, PAGE_KEYS_MAX.min(8 * count));
-    }
-}
-
 /// Returns the smallest key that starts with `prefix`.
 pub(crate) fn first_key(prefix: &str) -> &[u8] {
     if prefix.is_empty() { &[0] } else { prefix.as_bytes() }
 }
 
 /// The first key that does not start with `prefix`, in etcd's terms.
-fn end_of(prefix: &str) -> Vec<u8> {
+pub(crate) fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     match end.last_mut() {
         // No byte of UTF-8 is the largest there is.

@@ -12,11 +12,13 @@ use std::time::Duration;
 use etcd_client::LeaseGrantOptions;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::connection::{Clients, Connection, until_available};
+use crate::connection::{Connection, until_available};
 use crate::error::{Error, Result, is_lease_gone};
+use crate::keep_alive::Renewer;
+use crate::route::Clients;
 use kat_proto::ids::LeaseId;
 
 /// How long a suspend may go unnoticed after the machine wakes up, because the
@@ -201,16 +203,17 @@ impl Keeper {
 
     /// Renews the lease after each third of its TTL, until it is lost.
     async fn keep(&self, lease: LeaseId, ttl: Duration, mut sent: Duration) -> LostReason {
+        let renewer = Renewer::new(lease, ttl, self.connection.scope().clone());
         let mut due = sent + ttl / 3;
         loop {
             let expiry = sent + ttl - MARGIN_MAX.min(ttl / 10);
             let renewed = tokio::select! {
                 biased;
                 () = until(expiry) => return LostReason::ConnectionLost,
-                renewed = self.renew(lease, due, expiry) => renewed,
+                renewed = self.renew(&renewer, due, expiry) => renewed,
             };
             match renewed {
-                Ok(Some(at)) => (sent, due) = (at, at + ttl / 3),
+                Ok(Some(at)) => (sent, due) = (at, (at + ttl / 3).max(due + RETRY_AFTER)),
                 Ok(None) => return LostReason::LeaseExpired,
                 Err(error) => {
                     tracing::debug!(%lease, %error, "keep-alive failed");
@@ -221,28 +224,20 @@ impl Keeper {
     }
 
     /// Returns when the keep-alive was sent; `None` if the lease is gone.
-    ///
-    /// One short stream for each: what is kept open can hang, and needs its
-    /// own way back after a failure.
     async fn renew(
         &self,
-        lease: LeaseId,
+        renewer: &Renewer,
         due: Duration,
         expiry: Duration,
     ) -> Result<Option<Duration>> {
         until(due).await;
-        let call = |mut clients: Clients| async move {
+        let call = |Clients { route, .. }| async move {
             let sent = boot_time();
-            match clients.lease.keep_alive(lease.0).await {
-                Ok(_) => Ok(Some(sent)),
-                Err(error) if is_lease_gone(&error) => Ok(None),
-                Err(error) => Err(error),
-            }
+            let left = renewer.renew(&route.keep_alives, route.token()).await?;
+            // etcd's gRPC proxy can report the remaining TTL without having renewed the lease.
+            Ok((!left.is_zero()).then(|| sent.saturating_sub(renewer.ttl.saturating_sub(left))))
         };
-        // Each endpoint has its turn before the expiry, however long the request timeout is.
-        let expiry = Instant::now() + expiry.saturating_sub(boot_time());
-        let deadline = self.connection.deadline().min(expiry);
-        self.connection.read_until(deadline, "keep a lease alive", call).await
+        self.connection.keep_alive(expiry.saturating_sub(boot_time()), call).await
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<()> {

@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use etcd_client::Event;
 use futures::Stream;
 use tokio::sync::mpsc;
 
@@ -15,8 +14,10 @@ use crate::connection::{Backoff, Connection, until_available};
 use crate::error::{Error, Result};
 use crate::queue::{Leader, Queue};
 use crate::source::{Source, Target};
-use crate::watch::feed;
-use kat_proto::ids::Revision;
+use kat_proto::ids::{LeaseId, Revision};
+
+/// The most changes that wait for a slow reader. The watch then pauses until it has read one.
+const CHANGES_MAX: usize = 256;
 
 /// First who leads now, then every change; `None` means that there is no leader.
 ///
@@ -35,7 +36,18 @@ impl Stream for LeaderStream {
 /// Returns once the current leader is known.
 pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderStream> {
     let begun = begin(&connection, prefix, Revision(0)).await?;
-    Ok(LeaderStream(feed(&connection, |leaders| follow(connection.clone(), begun, leaders))))
+    let (sender, receiver) = mpsc::channel(CHANGES_MAX);
+    tokio::spawn(async move {
+        let error = tokio::select! {
+            () = sender.closed() => return,
+            () = connection.ended().cancelled() => Error::Closed,
+            Err(error) = follow(&connection, begun, &sender) => error,
+        };
+        drop(connection);
+        // This fails only if the reader has gone.
+        sender.send(Err(error)).await.ok();
+    });
+    Ok(LeaderStream(receiver))
 }
 
 async fn begin(connection: &Connection, prefix: &str, at: Revision) -> Result<(Queue, Source)> {
@@ -46,37 +58,49 @@ async fn begin(connection: &Connection, prefix: &str, at: Revision) -> Result<(Q
         }
         queue => queue?,
     };
-    let (target, start) = (Target::Prefix(prefix.to_owned()), Revision(queue.revision.0 + 1));
+    let (target, start) = (Target::prefix(prefix), Revision(queue.revision.0 + 1));
     Ok((queue, Source::open(connection, &target, start).await?))
 }
 
 /// Reports changes until the watch cannot go on.
 async fn follow(
-    connection: Connection,
-    (mut queue, mut source): (Queue, Source),
-    leaders: mpsc::Sender<Result<Option<Leader>>>,
+    connection: &Connection,
+    (mut queue, source): (Queue, Source),
+    leaders: &mpsc::Sender<Result<Option<Leader>>>,
 ) -> Result<Infallible> {
-    let (mut reported, mut found) = (None, vec![queue.leader()]);
+    let (mut reported, mut found, mut source) = (None, vec![queue.leader()], Some(source));
     loop {
         for leader in std::mem::take(&mut found) {
             if reported.replace(leader.clone()) != reported {
+                source.take_if(|_| leaders.capacity() == 0);
                 leaders.send(Ok(leader)).await.ok();
             }
         }
-        match source.next().await {
+        let Some(watch) = &mut source else {
+            Backoff::new().wait().await;
+            let again =
+                until_available(|| begin(connection, &queue.prefix, queue.revision)).await?;
+            (queue, source) = (again.0, Some(again.1));
+            found.push(queue.leader());
+            continue;
+        };
+        match watch.next().await {
             Ok(response) => {
-                let keys = Vec::from_iter(response.events().iter().filter_map(Event::kv));
-                for revision in keys.chunk_by(|a, b| a.mod_revision() == b.mod_revision()) {
-                    revision.iter().for_each(|kv| queue.apply(kv));
+                let keys = Vec::from_iter(response.events.into_iter().filter_map(|event| event.kv));
+                for revision in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
+                    for kv in revision {
+                        queue.revision = queue.revision.max(Revision(kv.mod_revision));
+                        queue.apply(
+                            &kv.key,
+                            &kv.value,
+                            LeaseId(kv.lease),
+                            Revision(kv.create_revision),
+                        );
+                    }
                     found.push(queue.leader());
                 }
             }
-            Err(Error::Unavailable { .. } | Error::Compacted { .. }) => {
-                Backoff::new().wait().await;
-                let again = || begin(&connection, &queue.prefix, queue.revision);
-                (queue, source) = until_available(again).await?;
-                found.push(queue.leader());
-            }
+            Err(Error::Unavailable { .. } | Error::Compacted { .. }) => source = None,
             Err(error) => return Err(error),
         }
     }

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use etcd_client::{Compare as Check, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
 
-use crate::connection::{Clients, Connection};
+use crate::connection::Connection;
 use crate::error::Result;
 use crate::keys::revision;
-use kat_proto::ids::Revision;
+use crate::route::Clients;
+use kat_proto::ids::{LeaseId, Revision};
 
 /// A leader, as its election key shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,21 +46,30 @@ impl Queue {
         for kv in response.take_kvs() {
             match kv.lease() == 0 || kv.key_str().is_err() {
                 true => queue.strays.push(kv),
-                false => queue.apply(&kv),
+                false => queue.apply(
+                    kv.key(),
+                    kv.value(),
+                    LeaseId(kv.lease()),
+                    Revision(kv.create_revision()),
+                ),
             }
         }
         Ok(queue)
     }
 
     /// Takes the new state of a key. A deleted one has no lease.
-    pub(crate) fn apply(&mut self, kv: &KeyValue) {
-        let Ok(key) = kv.key_str().map(str::to_owned) else { return };
-        self.revision = self.revision.max(Revision(kv.mod_revision()));
-        if kv.lease() == 0 || key.strip_prefix(&self.prefix).is_none_or(|it| it.contains('/')) {
+    pub(crate) fn apply(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        lease: LeaseId,
+        create_revision: Revision,
+    ) {
+        let Ok(key) = str::from_utf8(key).map(str::to_owned) else { return };
+        if lease.0 == 0 || key.strip_prefix(&self.prefix).is_none_or(|it| it.contains('/')) {
             self.candidates.remove(&key);
         } else {
-            let id = String::from_utf8_lossy(kv.value()).into_owned();
-            let create_revision = Revision(kv.create_revision());
+            let id = String::from_utf8_lossy(value).into_owned();
             self.candidates.insert(key.clone(), Leader { id, key, create_revision });
         }
     }

@@ -3,7 +3,7 @@
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::Connection;
-use crate::error::{Error, LEASE_GONE, Result};
+use crate::error::{Error, Result, SESSION_ENDED};
 use crate::keys;
 use crate::lease::{Lease, LostReason};
 use crate::types::{Compare, Op, TxnResult};
@@ -33,7 +33,7 @@ impl Session {
     }
 
     /// Runs a transaction whose puts end with the session. After that end, it fails with
-    /// [`Error::Misuse`].
+    /// an error for which [`Error::is_session_lost`] is true.
     pub async fn do_transaction(
         &self,
         checks: &[Compare],
@@ -41,11 +41,11 @@ impl Session {
         on_failure: &[Op],
     ) -> Result<TxnResult> {
         if let Some(reason) = self.lost_reason() {
-            return Err(Error::misuse(format!("the session has ended: {reason}")));
+            return Err(Error::misuse(format!("{SESSION_ENDED}: {reason}")));
         }
         let branches = [on_success, on_failure];
         let result = keys::transact(&self.connection, checks, branches, self.lease.id).await;
-        if matches!(&result, Err(Error::Misuse { what }) if what.ends_with(LEASE_GONE)) {
+        if result.as_ref().is_err_and(Error::is_session_lost) {
             self.lease.tenure.end(LostReason::LeaseExpired);
         }
         result

@@ -1,32 +1,51 @@
 //! [`Source`]: a watch on one connection. Its user decides how to continue when that breaks.
 
-use etcd_client::{WatchOptions, WatchResponse};
 use tonic::Status;
 
-use crate::connection::{Clients, Connection};
+use crate::connection::Connection;
 use crate::error::{Error, Obstacle, Result, is_stale_identity};
-use crate::keys::revision;
+use crate::keys::{end_of, first_key};
+use crate::multiplexer::{Group, Watcher};
+use crate::route::Clients;
+use crate::types::{EventKind, KV, WatchEvent};
+use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kat_proto::ids::Revision;
+use kat_proto::mvccpb::event::EventType;
+use kat_proto::mvccpb::{Event, KeyValue};
 
-/// What is watched.
+/// The keys of a watch, and what its events contain.
 #[derive(Clone, Debug)]
-pub(crate) enum Target {
-    Key(String),
-    Prefix(String),
+pub(crate) struct Target {
+    pub(crate) key: String,
+    pub(crate) group: Group,
+    is_prefix: bool,
+    has_previous_values: bool,
 }
 
 impl Target {
-    pub(crate) fn key(&self) -> &str {
-        match self {
-            Target::Key(key) | Target::Prefix(key) => key,
+    pub(crate) fn key(key: &str) -> Target {
+        Target {
+            key: key.to_owned(),
+            group: Group::Watches,
+            is_prefix: false,
+            has_previous_values: false,
         }
+    }
+
+    pub(crate) fn prefix(prefix: &str) -> Target {
+        Target { is_prefix: true, ..Target::key(prefix) }
+    }
+
+    pub(crate) fn with_previous_values(self) -> Target {
+        Target { has_previous_values: true, ..self }
     }
 }
 
+/// A confirmed watch. Its responses queue without a limit, so a user that stops reading drops it.
 pub(crate) struct Source {
     /// The revision of the member when the watch was created.
     pub(crate) created: Revision,
-    stream: etcd_client::WatchStream,
+    watcher: Watcher,
     connection: Connection,
     endpoint: usize,
     doing: String,
@@ -39,34 +58,33 @@ impl Source {
         target: &Target,
         start: Revision,
     ) -> Result<Source> {
-        let create = |mut clients: Clients| async move {
-            let mut options = WatchOptions::new().with_prev_key().with_progress_notify();
-            if let Target::Prefix(_) = target {
-                options = options.with_prefix();
-            }
-            let options = Some(options.with_start_revision(start.0));
-            let mut stream = clients.watch.watch(target.key(), options).await?;
-            let response = accept(stream.message().await)?;
-            Ok((stream, revision(response.header()), clients.endpoint))
+        let create = |Clients { route, .. }| async move {
+            let request = WatchCreateRequest {
+                key: first_key(&target.key).to_vec().into(),
+                range_end: if target.is_prefix { end_of(&target.key) } else { Vec::new() }.into(),
+                start_revision: start.0,
+                prev_kv: target.has_previous_values,
+                progress_notify: true,
+                ..WatchCreateRequest::default()
+            };
+            let mut watcher = route.watches[target.group as usize].watch(request, route.token());
+            let created = last_revision(&accept(watcher.next().await?)?);
+            Ok((watcher, created, route.index))
         };
-        let doing = format!("watch {:?}", target.key());
-        let (stream, created, endpoint) = Box::pin(connection.read(&doing, create)).await?;
-        Ok(Source { created, stream, connection: connection.clone(), endpoint, doing })
+        let doing = format!("watch {:?}", target.key);
+        let (watcher, created, endpoint) = connection.read(&doing, create).await?;
+        Ok(Source { created, watcher, connection: connection.clone(), endpoint, doing })
     }
 
-    /// Returns the events of whole revisions, or a progress notice. After
+    /// Returns the events of whole revisions, or a progress notification. After
     /// [`Error::Unavailable`], a new watch may succeed.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
-        let message = self.stream.message().await;
-        if let Ok(Some(response)) = &message
-            && response.compact_revision() != 0
-        {
-            return Err(Error::Compacted {
-                compact_revision: Revision(response.compact_revision()),
-            });
+        let response = self.watcher.next().await;
+        if let Ok(WatchResponse { compact_revision: compacted @ 1.., .. }) = response {
+            return Err(Error::Compacted { compact_revision: Revision(compacted) });
         }
-        accept(message).map_err(|error| {
-            let error = Error::from_client(&error, &self.doing, false);
+        response.and_then(accept).map_err(|status| {
+            let error = Error::from_client(&status.into(), &self.doing, false);
             if is_stale_identity(&error) {
                 // The next watch logs in, or is refused.
                 let (why, detail) = (Obstacle::Unreachable, error.to_string());
@@ -76,14 +94,40 @@ impl Source {
             error
         })
     }
+
+    /// Requests a progress notification, which the server may omit.
+    pub(crate) fn request_progress(&self) {
+        self.watcher.request_progress();
+    }
 }
 
-fn accept(
-    message: Result<Option<WatchResponse>, etcd_client::Error>,
-) -> Result<WatchResponse, etcd_client::Error> {
-    let response = message?.ok_or_else(|| Status::unavailable("the watch ended"))?;
+fn accept(response: WatchResponse) -> Result<WatchResponse, Status> {
     // A watch is refused in words, which hold the text of a status.
-    let reason = response.cancel_reason();
+    let reason = response.cancel_reason.as_str();
     let text = reason.rsplit_once("desc = ").map_or(reason, |(_, text)| text);
-    if response.canceled() { Err(Status::unknown(text).into()) } else { Ok(response) }
+    if response.canceled { Err(Status::unknown(text)) } else { Ok(response) }
+}
+
+/// Returns the revision up to which a watch has all events, after this response.
+pub(crate) fn last_revision(response: &WatchResponse) -> Revision {
+    let last = response.events.last().and_then(|event| event.kv.as_ref());
+    let of_header = response.header.as_ref().map_or(0, |header| header.revision);
+    Revision(last.map_or(of_header, |kv| kv.mod_revision))
+}
+
+/// Translates the events of a response. A key that is not text is left out, and ends no watch.
+pub(crate) fn events(response: &WatchResponse) -> Vec<WatchEvent> {
+    let key_value = |kv: &Option<KeyValue>| {
+        let KeyValue { key, value, mod_revision, .. } = kv.as_ref()?;
+        let key = str::from_utf8(key).ok()?.to_owned();
+        Some(KV { key, value: value.to_vec(), version: Revision(*mod_revision) })
+    };
+    let translate = |event: &Event| {
+        let kind = match event.r#type() {
+            EventType::Put => EventKind::Put,
+            EventType::Delete => EventKind::Delete,
+        };
+        Some(WatchEvent { kind, kv: key_value(&event.kv)?, prev_kv: key_value(&event.prev_kv) })
+    };
+    response.events.iter().filter_map(translate).collect()
 }

@@ -25,6 +25,9 @@ pub enum EventKind {
     Delete,
 }
 
+/// Another name for [`EventKind`].
+pub type EventType = EventKind;
+
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
@@ -43,6 +46,13 @@ pub struct Compare {
     pub key: String,
     /// The revision of its last change; 0 means that the key must not exist.
     pub expected_version: Revision,
+}
+
+impl Compare {
+    /// Returns the condition that `key` does not exist.
+    pub fn absent(key: impl Into<String>) -> Compare {
+        Compare { key: key.into(), expected_version: Revision(0) }
+    }
 }
 
 /// What an operation does.

@@ -6,21 +6,39 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{Backoff, Connection};
 use crate::error::{Error, Result};
-use crate::keys::{self, key_value};
-use crate::source::{Source, Target};
+use crate::keys::key_value;
+use crate::multiplexer::Group;
+use crate::pages;
+use crate::source::{Source, Target, events, last_revision};
 use crate::types::{EventKind, KV, Listing, WatchEvent};
-use crate::watch::events;
 use kat_proto::ids::Revision;
 
+/// The first and the longest wait for an event, before the server is asked for its progress.
+const PROGRESS_AFTER_MIN: Duration = Duration::from_millis(5);
+const PROGRESS_AFTER_MAX: Duration = Duration::from_millis(500);
+
+/// The wait for a requested progress notification, after which the view lists its prefix instead.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The refusals of the certificate in a row that make a view fail. A server that stops can look
+/// like one refusal.
+const REFUSALS_MIN: u32 = 3;
+
 /// The keys of a prefix, in memory. They are those of one revision, which lags while the cluster
-/// is unreachable. An error such as [`Error::Denied`] ends it, and every method returns that.
+/// is unreachable: see [`View::status`].
+///
+/// An error such as [`Error::Denied`] ends the view, and every method returns that. While the
+/// cluster refuses the client certificate, the methods return [`Error::Unavailable`], and the view
+/// continues once the certificate's files are renewed.
 #[derive(Debug)]
 pub struct View {
     shared: Arc<Shared>,
@@ -31,15 +49,26 @@ pub struct View {
 struct Shared {
     state: Mutex<State>,
     changed: Notify,
+    wants_progress: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     items: BTreeMap<String, KV>,
+    /// The revision of the last list or event.
+    applied: Revision,
+    /// The highest revision at which the keys are known to be the same.
     revision: Revision,
     /// For each key that differs from the last report: the reported state, and when it changed.
     unreported: BTreeMap<String, (Option<KV>, Revision)>,
     has_changed: bool,
+    /// The reason why the view has no watch at present.
+    outage: Option<Error>,
+    /// The attempts in a row that a refused certificate has ended.
+    refusals: u32,
+    /// Whether `changed` has returned a refused certificate during this outage.
+    has_reported_refusal: bool,
+    /// The error that has ended the view.
     error: Option<Error>,
 }
 
@@ -77,36 +106,69 @@ impl View {
         Ok(Listing { items: state.items.values().cloned().collect(), revision: state.revision })
     }
 
+    /// Returns the revision of the keys, without copying them.
+    pub fn revision(&self) -> Result<Revision> {
+        Ok(self.state()?.revision)
+    }
+
+    /// Returns `Ok` while the view is current, and otherwise the reason why it is not.
+    ///
+    /// A current view has an open watch at a member that has a leader. Events may be on their way,
+    /// and a silent connection is noticed only after 11 s. [`View::wait_for`] gives certainty.
+    pub fn status(&self) -> Result<()> {
+        self.state()?.outage.clone().map_or(Ok(()), Err)
+    }
+
+    /// Waits without limit until the view has all changes up to a revision, such as a write's.
+    /// The write may be outside the prefix.
+    pub async fn wait_for(&self, revision: Revision) -> Result<()> {
+        let (mut pause, mut due) = (PROGRESS_AFTER_MIN, Instant::now() + PROGRESS_AFTER_MIN);
+        loop {
+            let changed = self.shared.changed.notified();
+            if revision <= self.revision()? {
+                return Ok(());
+            }
+            if timeout_at(due, changed).await.is_err() {
+                self.shared.wants_progress.notify_one();
+                pause = PROGRESS_AFTER_MAX.min(4 * pause);
+                due = Instant::now() + pause;
+            }
+        }
+    }
+
     /// Waits for a change, and returns the difference from the last call, in the order of the keys.
     /// The first call returns at once, with a put for each key.
     ///
     /// A key has at most one event, and none if it was created and deleted in between. Dropping
-    /// the future loses nothing.
+    /// the future loses nothing. A refused certificate is returned once; the next call waits.
     pub async fn changed(&mut self) -> Result<Vec<WatchEvent>> {
         loop {
-            if let Some(events) = self.state()?.take_events() {
+            let changed = self.shared.changed.notified();
+            if let Some(events) = self.shared.state.lock().take_report()? {
                 return Ok(events);
             }
-            self.shared.changed.notified().await;
+            changed.await;
         }
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>> {
         let state = self.shared.state.lock();
-        state.error.clone().map_or(Ok(state), Err)
+        state.error.clone().or_else(|| state.refusal()).map_or(Ok(state), Err)
     }
 }
 
 impl Shared {
     fn update(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock());
-        self.changed.notify_one();
+        self.changed.notify_waiters();
     }
 
     async fn load(&self, connection: &Connection, prefix: &str) -> Result<Source> {
         // The watch comes first, so that a restore during the list breaks it.
-        let source = Source::open(connection, &Target::Prefix(prefix.into()), Revision(0)).await?;
-        let listing = keys::list(connection, prefix, |kv| key_value(kv).ok().map(Ok)).await?;
+        let mut target = Target::prefix(prefix);
+        target.group = Group::Views;
+        let source = Source::open(connection, &target, Revision(0)).await?;
+        let listing = pages::list(connection, prefix, |kv| key_value(kv).ok().map(Ok)).await?;
         self.update(|state| state.replace(listing));
         Ok(source)
     }
@@ -114,38 +176,65 @@ impl Shared {
     async fn follow(&self, to: &Connection, prefix: &str, first: Source) -> Result<Infallible> {
         let (mut source, mut backoff) = (Ok(first), Backoff::new());
         loop {
-            let response = match &mut source {
-                Ok(source) => source.next().await,
-                Err(error) => Err(Error::clone(error)),
+            let Err(ended) = match source {
+                Ok(source) => self.apply_events(source, &mut backoff).await,
+                Err(error) => Err(error),
             };
-            match response {
-                Ok(response) => {
-                    backoff = Backoff::new();
-                    self.update(|state| state.apply(events(&response)));
-                }
-                Err(Error::Unavailable { .. } | Error::Compacted { .. }) => {
+            match ended {
+                error @ (Error::Unavailable { .. } | Error::Compacted { .. }) => {
+                    self.update(|state| {
+                        state.refusals =
+                            if error.is_certificate_refused() { state.refusals + 1 } else { 0 };
+                        state.outage = Some(error);
+                    });
                     backoff.wait().await;
-                    source = self.load(to, prefix).await;
                 }
-                Err(error) => return Err(error),
+                error => return Err(error),
+            }
+            source = self.load(to, prefix).await;
+        }
+    }
+
+    /// Follows a watch until it fails, or until only a list can show the progress of the store.
+    async fn apply_events(&self, mut source: Source, backoff: &mut Backoff) -> Result<Infallible> {
+        let mut requested_at = None;
+        loop {
+            tokio::select! {
+                response = source.next() => {
+                    let response = response?;
+                    (*backoff, requested_at) = (Backoff::new(), None);
+                    self.update(|state| state.apply(events(&response), last_revision(&response)));
+                }
+                () = self.wants_progress.notified() => {
+                    if PROGRESS_TIMEOUT < requested_at.get_or_insert_with(Instant::now).elapsed() {
+                        return Err(Error::timed_out("request the progress of a view", false));
+                    }
+                    source.request_progress();
+                }
             }
         }
     }
 }
 
 impl State {
+    fn refusal(&self) -> Option<Error> {
+        self.outage.as_ref().filter(|_| REFUSALS_MIN <= self.refusals).cloned()
+    }
+
     fn replace(&mut self, Listing { items, revision }: Listing) {
-        self.revision = revision;
+        (self.applied, self.revision) = (revision, revision);
+        (self.outage, self.refusals, self.has_reported_refusal) = (None, 0, false);
         let is_gone = |key: &&String| items.binary_search_by(|kv| kv.key.cmp(key)).is_err();
         let gone = Vec::from_iter(self.items.keys().filter(is_gone).cloned());
         gone.into_iter().for_each(|key| self.set(key, None));
         items.into_iter().for_each(|kv| self.set(kv.key.clone(), Some(kv)));
     }
 
-    fn apply(&mut self, events: Vec<WatchEvent>) {
-        let known = self.revision;
+    fn apply(&mut self, events: Vec<WatchEvent>, up_to: Revision) {
+        let known = self.applied;
+        self.revision = self.revision.max(up_to);
         for WatchEvent { kind, kv, .. } in events.into_iter().filter(|it| known < it.kv.version) {
-            self.revision = kv.version;
+            self.applied = kv.version;
             self.set(kv.key.clone(), (kind == EventKind::Put).then_some(kv));
         }
     }
@@ -157,10 +246,17 @@ impl State {
         let old = self.items.remove(&key);
         let reported = self.unreported.remove(&key).map_or(old, |(reported, _)| reported);
         if reported != new {
-            self.unreported.insert(key.clone(), (reported, self.revision));
+            self.unreported.insert(key.clone(), (reported, self.applied));
         }
         self.items.extend(new.map(|kv| (key, kv)));
         self.has_changed = true;
+    }
+
+    /// Returns the result of [`View::changed`], or `None` if that must wait.
+    fn take_report(&mut self) -> Result<Option<Vec<WatchEvent>>> {
+        let refusal = self.refusal().filter(|_| !self.has_reported_refusal);
+        self.has_reported_refusal |= refusal.is_some();
+        self.error.clone().or(refusal).map_or_else(|| Ok(self.take_events()), Err)
     }
 
     fn take_events(&mut self) -> Option<Vec<WatchEvent>> {

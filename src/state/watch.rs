@@ -1,6 +1,6 @@
 //! A watch that survives the loss of its connection.
 //!
-//! A task pumps events from the store into a bounded queue. It remembers the
+//! A task pumps events from the store into a bounded backlog. It remembers the
 //! first revision that it has not delivered yet; when the connection breaks, it
 //! goes on from there at whichever endpoint answers:
 //!
@@ -8,29 +8,30 @@
 //!   fragments; so after its last event the next revision is due.
 //! - A progress notice says that nothing happened up to its revision, and moves
 //!   that point too: a quiet watch does not age into compacted history.
-//! - A full queue stops the pump, HTTP/2's window then stops the store, and
-//!   nothing is skipped.
+//! - A full backlog cancels the watcher in the store, which would otherwise block the shared
+//!   stream. When the reader has caught up, the watch resumes as after a broken connection.
 //!
-//! Dropping the stream closes the queue, which ends the task and with it the
-//! watch in the store.
+//! Dropping the stream ends the task, and with it the watch in the store.
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use etcd_client::{Event, EventType, GetOptions, WatchResponse};
+use etcd_client::GetOptions;
 use futures::Stream;
-use tokio::sync::mpsc;
+use tokio::task::coop;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::connection::{Backoff, Clients, Connection, until_available};
+use crate::backlog::Backlog;
+use crate::connection::{Backoff, Connection, until_available};
 use crate::error::{Error, Result};
-use crate::keys::{first_key, key_value, revision};
-use crate::source::{Source, Target};
-use crate::types::{EventKind, WatchEvent};
+use crate::keys::{first_key, revision};
+use crate::multiplexer::Group;
+use crate::route::Clients;
+use crate::source::{Source, Target, events, last_revision};
+use crate::types::WatchEvent;
 use kat_proto::ids::Revision;
-
-/// How many events may wait for a slow reader before the store has to.
-const EVENTS_MAX: usize = 256;
 
 /// The events of a watch, in the order of their revisions.
 ///
@@ -39,8 +40,13 @@ const EVENTS_MAX: usize = 256;
 #[derive(Debug)]
 pub struct WatchStream {
     created: Revision,
-    events: mpsc::Receiver<Result<WatchEvent>>,
+    backlog: Arc<Backlog>,
+    _task: AbortOnDropHandle<()>,
 }
+
+// A panic of the reader leaves the backlog whole.
+impl std::panic::UnwindSafe for WatchStream {}
+impl std::panic::RefUnwindSafe for WatchStream {}
 
 impl WatchStream {
     /// The store's revision when the watch came to be.
@@ -52,8 +58,12 @@ impl WatchStream {
 impl Stream for WatchStream {
     type Item = Result<WatchEvent>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.events.poll_recv(cx)
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // A reader with a long backlog lets other tasks run, such as those that renew leases.
+        let budget = ready!(coop::poll_proceed(cx));
+        let item = ready!(self.backlog.poll_next(cx));
+        budget.made_progress();
+        Poll::Ready(item)
     }
 }
 
@@ -63,67 +73,71 @@ pub(crate) async fn open(
     target: Target,
     start: Revision,
 ) -> Result<WatchStream> {
+    let target = target.with_previous_values();
     let source = Source::open(connection, &target, start).await?;
     let created = source.created;
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
-    let pump = Pump { connection: connection.clone(), target, next, reached: created };
-    Ok(WatchStream { created, events: feed(connection, |queue| pump.run(source, queue)) })
-}
-
-/// Runs a task that fills a queue, until the receiver is dropped. Its error is the last item.
-pub(crate) fn feed<T: Send + 'static, F: Future<Output = Result<Infallible>> + Send + 'static>(
-    connection: &Connection,
-    fill: impl FnOnce(mpsc::Sender<Result<T>>) -> F,
-) -> mpsc::Receiver<Result<T>> {
-    let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-    let (filling, ended) = (Box::pin(fill(sender.clone())), connection.ended().clone());
-    tokio::spawn(async move {
-        let error = tokio::select! {
-            () = sender.closed() => return,
-            () = ended.cancelled() => Error::Closed,
-            Err(error) = filling => error,
-        };
-        // This fails only if the reader has gone.
-        sender.send(Err(error)).await.ok();
+    let (backlog, ended) = (Arc::new(connection.backlog()), connection.ended().clone());
+    let connection = connection.clone();
+    let mut pump =
+        Pump { connection, target, backlog: Arc::clone(&backlog), next, reached: created };
+    let task = tokio::spawn(async move {
+        if let Some(Err(error)) = ended.run_until_cancelled(pump.run(source)).await {
+            pump.backlog.end(error);
+        }
     });
-    receiver
+    Ok(WatchStream { created, backlog, _task: AbortOnDropHandle::new(task) })
 }
 
 struct Pump {
     connection: Connection,
     target: Target,
+    backlog: Arc<Backlog>,
     /// The first revision that was not delivered yet.
     next: Revision,
     /// The highest revision that the cluster has shown.
     reached: Revision,
 }
 
+/// The task also ends with its client, and with its runtime.
+impl Drop for Pump {
+    fn drop(&mut self) {
+        self.backlog.end(Error::Closed);
+    }
+}
+
 impl Pump {
-    async fn run(
-        mut self,
-        mut source: Source,
-        queue: mpsc::Sender<Result<WatchEvent>>,
-    ) -> Result<Infallible> {
+    async fn run(&mut self, mut source: Source) -> Result<Infallible> {
         let mut backoff = Backoff::new();
         loop {
-            let response = match source.next().await {
-                Err(error) if error.is_unavailable() => {
-                    backoff.wait().await;
-                    source = until_available(|| self.resume()).await?;
-                    continue;
+            match self.fill_backlog(source, &mut backoff).await {
+                Ok(()) => {
+                    self.target.group = Group::Resumed;
+                    self.backlog.await_reader().await;
                 }
-                response => response?,
-            };
-            backoff = Backoff::new();
-            let last = response.events().last().and_then(Event::kv);
-            let last = last.map_or(revision(response.header()), |kv| Revision(kv.mod_revision()));
-            for event in events(&response) {
-                if self.next <= event.kv.version {
-                    queue.send(Ok(event)).await.ok();
+                Err(error) if error.is_unavailable() => backoff.wait().await,
+                Err(error) => return Err(error),
+            }
+            source = until_available(|| self.resume()).await?;
+        }
+    }
+
+    /// Delivers events until the backlog is full.
+    async fn fill_backlog(&mut self, mut source: Source, backoff: &mut Backoff) -> Result<()> {
+        loop {
+            let response = source.next().await?;
+            *backoff = Backoff::new();
+            let (mut events, last) = (events(&response), last_revision(&response));
+            events.retain(|event| self.next <= event.kv.version);
+            self.reached = self.reached.max(last);
+            if let Some(first) = events.first() {
+                // The revisions before it have no events, so they may be compacted during a pause.
+                self.next = first.kv.version;
+                if !self.backlog.try_extend(events).await {
+                    return Ok(());
                 }
             }
-            (self.next, self.reached) =
-                (self.next.max(Revision(last.0 + 1)), self.reached.max(last));
+            self.next = self.next.max(Revision(last.0 + 1));
         }
     }
 
@@ -134,7 +148,7 @@ impl Pump {
             // The member may only lag.
             let call = |mut clients: Clients| async move {
                 let options = Some(GetOptions::new().with_count_only());
-                clients.kv.get(first_key(self.target.key()), options).await
+                clients.kv.get(first_key(&self.target.key), options).await
             };
             let current = revision(self.connection.read("read the revision", call).await?.header());
             if current < self.reached {
@@ -143,17 +157,4 @@ impl Pump {
         }
         Ok(source)
     }
-}
-
-/// Translates the events of a response. A key that is not text is left out, and ends no watch.
-pub(crate) fn events(response: &WatchResponse) -> Vec<WatchEvent> {
-    let translate = |event: &Event| {
-        let kind = match event.event_type() {
-            EventType::Put => EventKind::Put,
-            EventType::Delete => EventKind::Delete,
-        };
-        let prev_kv = event.prev_kv().and_then(|kv| key_value(kv).ok());
-        Some(WatchEvent { kind, kv: key_value(event.kv()?).ok()?, prev_kv })
-    };
-    response.events().iter().filter_map(translate).collect()
 }

@@ -62,7 +62,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "chunked",
         ],
     ),
-    ("net", &["channel", "connector", "dial", "io resolver tls", "dns filter"]),
+    ("net", &["channel", "connector", "dial", "resolver tls", "dns filter io"]),
 ];
 
 /// Files that import a module above their own, and that module. This list only shrinks.

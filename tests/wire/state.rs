@@ -41,13 +41,18 @@ macro_rules! everywhere {
 }
 
 mod accounts;
+mod calls;
 mod connections;
+mod controller;
+mod errors;
 mod keys;
 mod leadership;
 mod ownership;
 mod proxy;
 mod recipes;
 mod rig;
+mod slow;
+mod streams;
 mod unreachable;
 mod watches;
 

@@ -23,6 +23,7 @@
 //! - Sessions are not resumed: each connection presents its certificate again.
 
 mod accept;
+mod acceptance;
 mod authorities;
 mod caller;
 mod certificate;
@@ -54,6 +55,8 @@ mod x509;
 
 pub use self::accept::Tls;
 pub use self::accept::is_handshake;
+pub use self::acceptance::CERTIFICATE_REFUSED;
+pub(crate) use self::acceptance::{await_acceptance, name_refusal};
 pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
 pub use self::facts::certified_key;

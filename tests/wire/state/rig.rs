@@ -16,6 +16,9 @@ use crate::server::{CLIENT, EXTRA, Program, Server, connect};
 use crate::tls::certificates::Certificates;
 use crate::wait::{in_time, until_async};
 
+/// The limit that proxies commonly announce.
+const STREAM_LIMIT: &str = "--max-concurrent-streams=100";
+
 pub(super) struct Rig {
     embedded: Option<(Builder, embed::Server)>,
     cluster: Option<Cluster>,
@@ -33,13 +36,14 @@ impl Rig {
         let builder = embed::Server::builder("a", folder.path("data"))
             .client_urls([format!("http://127.0.0.1:{port}")])
             .peer_urls([format!("http://127.0.0.1:{peer}")])
+            .etcd_flag("max-concurrent-streams", "100")
             .etcd_flag("bcrypt-cost", "4");
         let (embedded, proxies) = (Some(serve(builder).await), vec![Proxy::to_port(port).await]);
         Rig { embedded, cluster: None, port, proxies, tls: None, folder }
     }
 
     pub(super) async fn stock_etcd() -> Rig {
-        let cluster = Cluster::start(Program::Etcd, 1, &["--bcrypt-cost=4"]);
+        let cluster = Cluster::start(Program::Etcd, 1, &["--bcrypt-cost=4", STREAM_LIMIT]);
         Rig::of(cluster, CLIENT, None, Folder::new()).await
     }
 
@@ -52,6 +56,7 @@ impl Rig {
         let flags = [
             "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
             "--bcrypt-cost=4",
+            STREAM_LIMIT,
             &file("cert", "server.pem"),
             &file("key", "server.key"),
             &file("trusted-ca", "ca.pem"),
@@ -78,10 +83,13 @@ impl Rig {
 
     /// Returns a new client that goes through the proxies.
     pub(super) fn connect(&self, options: Options) -> EtcdStore {
-        let endpoints = self.addresses();
+        self.connect_to(&self.addresses(), options)
+    }
+
+    pub(super) fn connect_to(&self, endpoints: &[String], options: Options) -> EtcdStore {
         match &self.tls {
-            Some(tls) => EtcdStore::connect_tls(&endpoints, options, tls).unwrap(),
-            None => EtcdStore::connect(&endpoints, options).unwrap(),
+            Some(tls) => EtcdStore::connect_tls(endpoints, options, tls).unwrap(),
+            None => EtcdStore::connect(endpoints, options).unwrap(),
         }
     }
 
@@ -110,11 +118,15 @@ impl Rig {
 
     /// Counts the logins at the first member.
     pub(super) async fn logins(&self) -> u32 {
+        self.metric(r#"grpc_server_started_total{grpc_method="Authenticate""#).await
+    }
+
+    /// Returns the first member's value of the series that begins with this text.
+    pub(super) async fn metric(&self, series: &str) -> u32 {
         let (mut text, address) = (String::new(), ("127.0.0.1", self.port));
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
         stream.read_to_string(&mut text).await.unwrap();
-        let series = r#"grpc_server_started_total{grpc_method="Authenticate""#;
         let line = text.lines().find(|line| line.starts_with(series)).unwrap();
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }

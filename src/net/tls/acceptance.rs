@@ -1,0 +1,73 @@
+//! Finds out whether a gRPC server accepts the client certificate, before any request is sent.
+//!
+//! In TLS 1.3, the client's handshake ends before the server has seen that certificate. A refusal
+//! would arrive during the first call, as a broken connection.
+
+use std::io;
+use std::time::Duration;
+
+use rustls::AlertDescription as Alert;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+
+use crate::filter::{Filter, Filtered};
+use crate::io::AnyIo;
+
+/// The end of the text of an error that a refused certificate has caused.
+pub const CERTIFICATE_REFUSED: &str = "the server refuses the client certificate, or needs one";
+
+/// The first bytes of an HTTP/2 client (RFC 9113 §3.4). Some servers send nothing before them.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The wait for the server's first frame. After it, the connection is used anyway.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of bytes of the preface that hyper has yet to write.
+struct SentPreface(usize);
+
+impl Filter for SentPreface {
+    fn skip_sent(&mut self, length: usize) -> usize {
+        let skipped = self.0.min(length);
+        self.0 -= skipped;
+        skipped
+    }
+
+    fn allows_vectored(&self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// Waits for the first frame of the server, and returns a connection that hyper can use as new.
+pub(crate) async fn await_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn AnyIo>> {
+    let mut io = BufReader::with_capacity(1, io);
+    // A refusal can break the write; only the read finds its alert.
+    let sent = io.write_all(PREFACE).await.and(io.flush().await);
+    match timeout(FIRST_FRAME_TIMEOUT, io.fill_buf()).await {
+        Ok(Ok([_, ..])) | Err(_) => sent?,
+        Ok(Err(why)) if why.kind() == io::ErrorKind::InvalidData => return Err(why),
+        // Neither etcd nor kat sends an alert for a revoked certificate.
+        Ok(_) => {
+            let closed = "the connection was closed after the TLS handshake";
+            return Err(io::Error::other(format!("{closed}; probably {CERTIFICATE_REFUSED}")));
+        }
+    }
+    Ok(Box::new(Filtered { io, filter: SentPreface(PREFACE.len()) }))
+}
+
+/// Adds [`CERTIFICATE_REFUSED`] to an error, if it is a TLS alert about the client certificate.
+pub(crate) fn name_refusal(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(
+            Alert::AccessDenied
+            | Alert::BadCertificate
+            | Alert::CertificateExpired
+            | Alert::CertificateRequired
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::DecryptError
+            | Alert::UnknownCA
+            | Alert::UnsupportedCertificate,
+        )) => io::Error::new(error.kind(), format!("{error}: {CERTIFICATE_REFUSED}")),
+        _ => error,
+    }
+}

@@ -1,0 +1,194 @@
+//! [`Attempts`]: sends one call to as many endpoints as it takes.
+//!
+//! A call begins at the endpoint that answered last. The next attempt begins when one fails, or
+//! when the running ones are late. No attempt is cancelled before the deadline, and the first
+//! response wins. Neither etcd-client nor tonic repeats a request by itself.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::{Error, Fault, Obstacle, Result, is_stale_identity};
+use crate::login::Login;
+use crate::route::{Clients, Route};
+use crate::send_once::SendOnce;
+use crate::traffic::Sample;
+
+/// The most logins for one attempt. Each change of a user or a role can outdate a token.
+const LOGINS_MAX: usize = 16;
+
+/// The shortest wait for a running attempt before another one begins.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// A response without its type, so that this file is compiled only once.
+pub(crate) type AnyResponse = Box<dyn Any + Send>;
+pub(crate) type AnyCall<'a> =
+    dyn Fn(Clients) -> BoxFuture<'a, Result<AnyResponse, etcd_client::Error>> + Sync + 'a;
+
+/// The rule by which a call is repeated.
+pub(crate) enum Kind {
+    /// May reach several endpoints, but adds no load to a link that is delivering responses.
+    Read,
+    /// Is sent again only if a server has refused it before it reached the log.
+    Write(SendOnce),
+    /// Has tried all endpoints after a third of its time, and then a second connection to each.
+    KeepAlive,
+}
+
+/// One call.
+pub(crate) struct Attempts<'a> {
+    pub(crate) routes: &'a [Arc<Route>],
+    pub(crate) login: Option<&'a Arc<Login>>,
+    pub(crate) kind: &'a Kind,
+    pub(crate) deadline: Instant,
+    pub(crate) request_timeout: Duration,
+    /// The name of the call in errors.
+    pub(crate) doing: &'a str,
+}
+
+impl Attempts<'_> {
+    /// Returns the result, and the index of the endpoint at which the next call should begin.
+    pub(crate) async fn run(
+        &self,
+        first: usize,
+        call: &AnyCall<'_>,
+    ) -> (Result<AnyResponse>, usize) {
+        let (total, interval) = (self.routes.len(), self.interval());
+        let (mut attempts, mut running) = (FuturesUnordered::new(), vec![0; total]);
+        let (mut started, mut next, mut wants_another) = (0, first, true);
+        let (mut samples, mut failure) = (self.samples(), None::<Error>);
+        let (running_max, usual) = match self.kind {
+            Kind::KeepAlive => (2, Duration::ZERO),
+            _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
+        };
+        // A cluster that stays slow is not sent each call several times.
+        let mut due = Instant::now() + interval.max(usual);
+        loop {
+            let is_sent = matches!(self.kind, Kind::Write(write) if write.is_sent());
+            let may_begin = started == 0 || (!is_sent && Instant::now() < self.deadline);
+            let free =
+                (next..next + total).map(|at| at % total).find(|at| running[*at] < running_max);
+            if let Some(at) = free.filter(|_| wants_another && may_begin) {
+                attempts.push(self.attempt(&self.routes[at], call).map(move |result| (at, result)));
+                (started, next, running[at]) = (started + 1, (at + 1) % total, running[at] + 1);
+            }
+            wants_another = match timeout_at(due, attempts.next()).await {
+                Ok(Some((at, Err(error)))) if is_of_one_endpoint(&error) => {
+                    if error.maybe_applied() {
+                        return (Err(error), (at + 1) % total);
+                    }
+                    running[at] -= 1;
+                    failure = failure.filter(|it| rank(it) > rank(&error)).or(Some(error));
+                    // The first endpoint has two turns: its connection may only have been old.
+                    started <= total
+                }
+                // A misconfigured endpoint must not fail a call that the first one may still serve.
+                Ok(Some((at, Err(error))))
+                    if at != first
+                        && running[first] > 0
+                        && !matches!(self.kind, Kind::Write(_)) =>
+                {
+                    failure = Some(error);
+                    false
+                }
+                Ok(Some((at, result))) => return (result, at),
+                Ok(None) => return (Err(failure.expect("an attempt ran")), (first + 1) % total),
+                Err(_late) => {
+                    let (now, before) =
+                        (Instant::now(), std::mem::replace(&mut samples, self.samples()));
+                    let left = self.deadline.saturating_duration_since(now);
+                    let delivers = |at: usize| samples[at].is_on_time(before[at], interval, left);
+                    due = now + interval;
+                    !matches!(self.kind, Kind::Read)
+                        || !(0..total).any(|at| running[at] > 0 && delivers(at))
+                }
+            };
+        }
+    }
+
+    /// Returns the time after which the running attempts are late.
+    fn interval(&self) -> Duration {
+        let total = u32::try_from(self.routes.len()).expect("the endpoints fit in memory");
+        let interval = match self.kind {
+            Kind::KeepAlive => self.deadline.saturating_duration_since(Instant::now()) / 3 / total,
+            Kind::Read | Kind::Write(_) => self.request_timeout / (total + 1),
+        };
+        interval.min(self.request_timeout).max(INTERVAL_MIN)
+    }
+
+    fn samples(&self) -> Vec<Sample> {
+        self.routes.iter().map(|route| route.traffic.sample()).collect()
+    }
+
+    /// Calls one endpoint, and logs in as often as it asks.
+    async fn attempt(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
+        let Some(login) = self.login else { return self.send(route, call).await };
+        let mut logins = 0;
+        loop {
+            let token = timeout_at(self.deadline, login.ensure(&route.name, &route.auth)).await;
+            let token = token.unwrap_or_else(|_| Err(Error::timed_out(&self.at(route), false)))?;
+            let result = self.send(route, call).await;
+            match &result {
+                Err(error) if is_stale_identity(error) && logins < LOGINS_MAX => {
+                    logins += 1;
+                    login.reject(token);
+                    continue;
+                }
+                // A restored etcd waits for the log index in a token of the old cluster.
+                Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) => {
+                    login.refresh(token, &route.name, &route.auth);
+                }
+                _ => {}
+            }
+            return result;
+        }
+    }
+
+    async fn send(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
+        let sending = timeout_at(self.deadline, call(route.clients()));
+        let (result, has_written) = match self.kind {
+            Kind::Write(write) => write.attempt(sending).await,
+            Kind::Read | Kind::KeepAlive => (sending.await, false),
+        };
+        let error = match result {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => Error::from_client(&error, &self.at(route), has_written),
+            Err(_) => Error::timed_out(&self.at(route), has_written),
+        };
+        if let Kind::Write(write) = self.kind
+            && has_written
+            && !error.maybe_applied()
+        {
+            // After a final refusal, no attempt that is still connecting may send the write.
+            if !(is_of_one_endpoint(&error) || self.login.is_some() && is_stale_identity(&error)) {
+                write.finish();
+            }
+            write.allow_again();
+        }
+        Err(error)
+    }
+
+    fn at(&self, route: &Route) -> String {
+        format!("{} at {}", self.doing, route.name)
+    }
+}
+
+/// Returns whether another endpoint may serve a call that has failed with this error.
+fn is_of_one_endpoint(error: &Error) -> bool {
+    matches!(error, Error::Unavailable { .. } | Error::Operator { why: Fault::Removed, .. })
+}
+
+/// Orders the errors of the attempts by how much they say. The call returns the highest.
+fn rank(error: &Error) -> u8 {
+    match error {
+        _ if !is_of_one_endpoint(error) => 3,
+        _ if error.is_certificate_refused() => 2,
+        Error::Unavailable { why: Obstacle::Unreachable, .. } | Error::Operator { .. } => 0,
+        _ => 1,
+    }
+}

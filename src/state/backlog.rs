@@ -1,0 +1,126 @@
+//! [`Backlog`]: the unread events of a watch, within the memory that all watches of a client share.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::error::{Error, Result};
+use crate::types::{KV, WatchEvent};
+
+/// The memory for the unread events of one client, in bytes. A watch may hold a quarter of what is
+/// free, so that a few unread watches leave room for the others. A watch without room pauses.
+const SHARED_BYTES: usize = 48 << 20;
+
+/// The memory that a watch may always use, in bytes.
+const OWN_BYTES: usize = 8 << 10;
+
+/// The estimated memory of an event without its keys and values, in bytes.
+const EVENT_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
+
+/// The time for a woken reader to show that it still waits. Its future may have been dropped.
+const READER_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The queue between the task of a watch and its reader.
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    /// The bytes in all backlogs of the client.
+    client_bytes: Arc<AtomicUsize>,
+    state: Mutex<State>,
+    drained: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    events: VecDeque<WatchEvent>,
+    bytes: usize,
+    /// The reader, if it has found the queue empty.
+    reader: Option<Waker>,
+    /// Whether the reader has asked for the events that did not fit.
+    is_awaited: bool,
+    has_ended: bool,
+    error: Option<Error>,
+}
+
+impl Backlog {
+    pub(crate) fn new(client_bytes: Arc<AtomicUsize>) -> Backlog {
+        Backlog { client_bytes, state: Mutex::default(), drained: Notify::new() }
+    }
+
+    /// Adds all events, or returns false if they do not fit. A waiting reader gets them anyway.
+    pub(crate) async fn try_extend(&self, events: Vec<WatchEvent>) -> bool {
+        let bytes = events.iter().map(weigh).sum();
+        if !self.has_room(bytes) {
+            let Some(reader) = self.state.lock().reader.take() else { return false };
+            reader.wake();
+            if timeout(READER_TIMEOUT, self.await_reader()).await.is_err() {
+                return false;
+            }
+        }
+        let mut state = self.state.lock();
+        state.is_awaited = false;
+        self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
+        state.bytes += bytes;
+        state.events.extend(events);
+        state.reader.take().inspect(Waker::wake_by_ref);
+        true
+    }
+
+    fn has_room(&self, bytes: usize) -> bool {
+        let free = SHARED_BYTES.saturating_sub(self.client_bytes.load(Ordering::Relaxed));
+        let state = self.state.lock();
+        state.is_awaited || state.bytes + bytes <= OWN_BYTES.max(free / 4)
+    }
+
+    /// Makes an error the last item, unless the queue has ended before.
+    pub(crate) fn end(&self, error: Error) {
+        let mut state = self.state.lock();
+        if !std::mem::replace(&mut state.has_ended, true) {
+            state.error = Some(error);
+        }
+        state.reader.take().inspect(Waker::wake_by_ref);
+    }
+
+    /// Waits until the reader has read all events, and asks for another one.
+    pub(crate) async fn await_reader(&self) {
+        while self.state.lock().reader.is_none() {
+            self.drained.notified().await;
+        }
+        self.state.lock().is_awaited = true;
+    }
+
+    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
+        let mut state = self.state.lock();
+        if let Some(event) = state.events.pop_front() {
+            let (bytes, left) = (weigh(&event), state.events.len());
+            state.bytes -= bytes;
+            self.client_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            if 4 * left + 16 < state.events.capacity() {
+                state.events.shrink_to_fit();
+            }
+            return Poll::Ready(Some(Ok(event)));
+        }
+        if state.has_ended {
+            return Poll::Ready(state.error.take().map(Err));
+        }
+        state.reader = Some(cx.waker().clone());
+        self.drained.notify_one();
+        Poll::Pending
+    }
+}
+
+impl Drop for Backlog {
+    fn drop(&mut self) {
+        self.client_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+    }
+}
+
+fn weigh(event: &WatchEvent) -> usize {
+    let bytes = |kv: &KV| kv.key.len() + kv.value.len();
+    EVENT_BYTES + bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, bytes)
+}

@@ -1,0 +1,58 @@
+//! Opens the two bidirectional streams of etcd's API.
+//!
+//! etcd-client has them too, but it sends no second request before the first response, and it ties
+//! a keep-alive stream to one lease.
+
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::HeaderValue;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest, WatchResponse,
+};
+
+/// The responses of a stream. The first poll opens the stream.
+pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Returns a watch stream that ends if its member has no leader.
+pub(crate) fn watch(
+    channel: Channel,
+    token: Option<HeaderValue>,
+) -> (UnboundedSender<WatchRequest>, Responses<WatchResponse>) {
+    let (requests, mut request) = request(token);
+    request.metadata_mut().as_mut().insert("hasleader", HeaderValue::from_static("true"));
+    let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+    let opening = async move { client.watch(request).await.map(Response::into_inner) };
+    (requests, stream::once(opening).try_flatten().boxed())
+}
+
+pub(crate) fn keep_alive(
+    channel: Channel,
+    token: Option<HeaderValue>,
+) -> (UnboundedSender<LeaseKeepAliveRequest>, Responses<LeaseKeepAliveResponse>) {
+    let ((requests, request), mut client) = (request(token), LeaseClient::new(channel));
+    let opening = async move { client.lease_keep_alive(request).await.map(Response::into_inner) };
+    (requests, stream::once(opening).try_flatten().boxed())
+}
+
+/// Returns the error of a stream that has ended without one.
+pub(crate) fn ended() -> Status {
+    Status::unavailable("the stream ended")
+}
+
+fn request<T>(
+    token: Option<HeaderValue>,
+) -> (UnboundedSender<T>, Request<UnboundedReceiverStream<T>>) {
+    let (sender, receiver) = unbounded_channel();
+    let mut request = Request::new(UnboundedReceiverStream::new(receiver));
+    if let Some(token) = token {
+        request.metadata_mut().as_mut().insert("token", token);
+    }
+    (sender, request)
+}

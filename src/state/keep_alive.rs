@@ -1,0 +1,193 @@
+//! [`KeepAliveStreams`]: the open streams on which the leases of a client are renewed.
+//!
+//! An endpoint normally has one stream. A lease whose keep-alive is unanswered there uses another
+//! stream on a new connection, because the first connection may be dead or congested.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use http::HeaderValue;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::duplex::{self, Responses};
+use crate::scope::Scope;
+use kat_net::channel::Dialer;
+use kat_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use kat_proto::ids::LeaseId;
+
+/// The time for the server to end a stream that has no leases left. etcd 3.5 and 3.6 count a stream
+/// that the client resets as a failed call.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// On an open stream, etcd's gRPC proxy answers only at its own next renewal, which drifts by up to
+/// 500 ms each time. A short lease cannot wait for that, so a late response closes its stream.
+const SHORT_TTL: Duration = Duration::from_secs(5);
+const LATE_AFTER: Duration = Duration::from_millis(100);
+
+/// The keep-alive streams of one endpoint.
+pub(crate) struct KeepAliveStreams {
+    /// The connection of the first stream. The grant of the lease has usually made it.
+    calls: Channel,
+    dial: Dialer,
+    /// The first entry is the stream on `calls`.
+    streams: Mutex<Vec<Weak<SharedStream>>>,
+}
+
+/// The keep-alives of one lease. It holds the streams that it has used open.
+pub(crate) struct Renewer {
+    lease: LeaseId,
+    pub(crate) ttl: Duration,
+    scope: Scope,
+    streams: Mutex<Vec<Arc<SharedStream>>>,
+}
+
+struct SharedStream {
+    /// `None` after the client has closed its side.
+    requests: Mutex<Option<mpsc::UnboundedSender<LeaseKeepAliveRequest>>>,
+    /// `None` after the stream has failed.
+    unanswered: Mutex<Option<BTreeMap<i64, Renewal>>>,
+    _in_use: DropGuard,
+}
+
+/// An unanswered keep-alive. A stream has at most one for a lease, so the response to an earlier
+/// one is never taken for that of a later one.
+struct Renewal {
+    sent: Instant,
+    recipient: oneshot::Sender<Result<Duration, Status>>,
+}
+
+type Acknowledgement = oneshot::Receiver<Result<Duration, Status>>;
+
+impl KeepAliveStreams {
+    pub(crate) fn new(calls: Channel, dial: Dialer) -> KeepAliveStreams {
+        KeepAliveStreams { calls, dial, streams: Mutex::new(vec![Weak::new()]) }
+    }
+}
+
+impl Renewer {
+    pub(crate) fn new(lease: LeaseId, ttl: Duration, scope: Scope) -> Renewer {
+        Renewer { lease, ttl, scope, streams: Mutex::default() }
+    }
+
+    /// Sends one keep-alive to an endpoint, and returns the TTL; 0 if the lease is gone.
+    pub(crate) async fn renew(
+        &self,
+        at: &KeepAliveStreams,
+        token: Option<HeaderValue>,
+    ) -> Result<Duration, Status> {
+        let acknowledgement = self.send(at, token).ok_or_else(duplex::ended)?;
+        acknowledgement.await.unwrap_or_else(|_| Err(duplex::ended()))
+    }
+
+    fn send(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) -> Option<Acknowledgement> {
+        let mut streams = at.streams.lock();
+        let is_open = |it: &Weak<SharedStream>| it.upgrade().is_some_and(|it| it.is_open());
+        let (channel, place) = if is_open(&streams[0]) {
+            let sent = streams.iter().filter_map(Weak::upgrade).find_map(|it| self.send_on(it));
+            if sent.is_some() {
+                return sent;
+            }
+            (at.dial.plain(), (1..).find(|at| !streams.get(*at).is_some_and(is_open))?)
+        } else {
+            (at.calls.clone(), 0)
+        };
+        let (stream, count) = (SharedStream::open(channel, token, &self.scope), streams.len());
+        streams.resize(count.max(place + 1), Weak::new());
+        streams[place] = Arc::downgrade(&stream);
+        self.send_on(stream)
+    }
+
+    fn send_on(&self, stream: Arc<SharedStream>) -> Option<Acknowledgement> {
+        let acknowledgement = stream.send(self.lease, self.ttl)?;
+        let mut used = self.streams.lock();
+        // A closed stream may still answer an earlier attempt.
+        let is_awaited = |it: &SharedStream| {
+            let unanswered = it.unanswered.lock();
+            unanswered
+                .as_ref()
+                .and_then(|all| all.get(&self.lease.0))
+                .is_some_and(|it| !it.recipient.is_closed())
+        };
+        used.retain(|it| (it.is_open() || is_awaited(it)) && !Arc::ptr_eq(it, &stream));
+        used.push(stream);
+        Some(acknowledgement)
+    }
+}
+
+impl SharedStream {
+    fn open(channel: Channel, token: Option<HeaderValue>, scope: &Scope) -> Arc<SharedStream> {
+        let (requests, responses) = duplex::keep_alive(channel, token);
+        let (unused, entered) = (CancellationToken::new(), scope.enter());
+        let (requests, unanswered) =
+            (Mutex::new(Some(requests)), Mutex::new(Some(BTreeMap::new())));
+        let stream =
+            Arc::new(SharedStream { requests, unanswered, _in_use: unused.clone().drop_guard() });
+        let receiving = receive(Arc::downgrade(&stream), responses);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = receiving => {}
+                () = async { unused.cancelled().await; sleep(CLOSE_TIMEOUT).await } => {}
+            }
+            drop(entered);
+        });
+        stream
+    }
+
+    fn is_open(&self) -> bool {
+        self.unanswered.lock().is_some()
+            && self.requests.lock().as_ref().is_some_and(|it| !it.is_closed())
+    }
+
+    /// Sends a keep-alive, unless the stream has failed or has not answered the lease's last one.
+    fn send(&self, LeaseId(id): LeaseId, ttl: Duration) -> Option<Acknowledgement> {
+        let mut unanswered = self.unanswered.lock();
+        if let Some(earlier) = unanswered.as_ref()?.get(&id) {
+            // A stream that is silent for a whole TTL has failed.
+            if earlier.sent.elapsed() > ttl {
+                *unanswered = None;
+            }
+            return None;
+        }
+        self.requests.lock().as_ref()?.send(LeaseKeepAliveRequest { id }).ok()?;
+        let (recipient, acknowledgement) = oneshot::channel();
+        unanswered.as_mut()?.insert(id, Renewal { sent: Instant::now(), recipient });
+        Some(acknowledgement)
+    }
+}
+
+/// Passes the responses of a stream to their leases, until the server ends it.
+async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepAliveResponse>) {
+    let failure = loop {
+        let LeaseKeepAliveResponse { id, ttl, .. } = match responses.next().await {
+            Some(Ok(response)) => response,
+            Some(Err(failure)) => break failure,
+            None => break duplex::ended(),
+        };
+        let Some(stream) = stream.upgrade() else { continue };
+        let Some(renewal) = stream.unanswered.lock().as_mut().and_then(|all| all.remove(&id))
+        else {
+            continue;
+        };
+        let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
+        if ttl <= SHORT_TTL && LATE_AFTER < renewal.sent.elapsed() {
+            *stream.requests.lock() = None;
+        }
+        renewal.recipient.send(Ok(ttl)).ok();
+    };
+    let unanswered =
+        stream.upgrade().and_then(|it| it.unanswered.lock().take()).unwrap_or_default();
+    let oldest = unanswered.values().map(|it| it.sent).min();
+    for Renewal { sent, recipient } in unanswered.into_values() {
+        // A denial concerns only the oldest request. The other leases try again at once.
+        if failure.code() != Code::PermissionDenied || Some(sent) == oldest {
+            recipient.send(Err(failure.clone())).ok();
+        }
+    }
+}

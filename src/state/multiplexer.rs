@@ -1,0 +1,267 @@
+//! [`Multiplexer`]: runs a group of watchers of an endpoint on one gRPC stream.
+//!
+//! Proxies allow about 100 streams on a connection. The task of the stream never waits for a
+//! [`Watcher`], so the owner of one must read it promptly, or drop it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::StreamExt as _;
+use http::HeaderValue;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender, WeakUnboundedSender};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::duplex::{self, Responses};
+use kat_net::channel::Dialer;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+
+/// The first watch id. A server that chooses the ids itself counts from 0, and so is noticed.
+const ID_FIRST: i64 = 1 << 40;
+
+/// The id of a refusal, and of a progress notification for the whole stream.
+const NO_ID: i64 = -1;
+
+/// The cancelled watchers, beyond the number of open ones, that end a stream of [`Group::Resumed`].
+const CANCELLED_MAX: usize = 8;
+
+/// The watchers that share a stream.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Group {
+    Watches,
+    /// A server reports no progress while a watcher of the stream lags or starts in the future.
+    Views,
+    /// Watches that have paused for a slow reader, and may do so again and again. etcd keeps the
+    /// unsent events of a cancelled watcher until its stream ends, so this stream is ended early.
+    Resumed,
+}
+
+/// The watch streams of one endpoint and group.
+pub(crate) struct Multiplexer {
+    group: Group,
+    dial: Dialer,
+    /// Whether the server ignores the client's watch ids, as etcd's gRPC proxy does. That proxy
+    /// also confirms watchers in any order, so they are then created one at a time.
+    ignores_ids: Arc<AtomicBool>,
+    state: Mutex<State>,
+}
+
+struct State {
+    channel: Channel,
+    /// The stream for new watchers. A stream ends with its last watcher.
+    stream: Option<WeakUnboundedSender<Command>>,
+    /// The auth token with which that stream began.
+    token: Option<HeaderValue>,
+    next_id: i64,
+}
+
+/// One watcher on a shared stream. Dropping it cancels the watcher in the server.
+pub(crate) struct Watcher {
+    id: i64,
+    commands: UnboundedSender<Command>,
+    responses: UnboundedReceiver<Result<WatchResponse, Status>>,
+}
+
+type Recipient = UnboundedSender<Result<WatchResponse, Status>>;
+
+enum Command {
+    Create(WatchCreateRequest, Recipient),
+    Cancel(i64),
+    RequestProgress(i64),
+}
+
+impl Multiplexer {
+    pub(crate) fn new(dial: Dialer, group: Group) -> Multiplexer {
+        let state =
+            State { channel: dial.monitored(), stream: None, token: None, next_id: ID_FIRST };
+        Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
+    }
+
+    /// Requests a watcher. Its first response confirms or refuses it.
+    pub(crate) fn watch(&self, request: WatchCreateRequest, token: Option<HeaderValue>) -> Watcher {
+        let mut state = self.state.lock();
+        let open = state.stream.as_ref().and_then(WeakUnboundedSender::upgrade);
+        let commands = match open.filter(|stream| !stream.is_closed()) {
+            Some(stream) if state.token == token => stream,
+            // A stream with an old token keeps its watchers, but gets no new ones. It also keeps
+            // its connection, so that such streams never add up to the server's limit.
+            Some(_) => {
+                state.channel = self.dial.monitored();
+                self.open(&mut state, token)
+            }
+            None => self.open(&mut state, token),
+        };
+        state.next_id += 1;
+        let (id, (recipient, responses)) = (state.next_id, mpsc::unbounded_channel());
+        commands
+            .send(Command::Create(WatchCreateRequest { watch_id: id, ..request }, recipient))
+            .ok();
+        Watcher { id, commands, responses }
+    }
+
+    fn open(&self, state: &mut State, token: Option<HeaderValue>) -> UnboundedSender<Command> {
+        let (requests, responses) = duplex::watch(state.channel.clone(), token.clone());
+        let (commands, received) = mpsc::unbounded_channel();
+        let (unsent, unconfirmed, watchers, server_ids, awaiting_progress) = Default::default();
+        let ignores_ids = Arc::clone(&self.ignores_ids);
+        let stream = SharedStream {
+            group: self.group,
+            cancelled: 0,
+            has_pipelined: false,
+            requests,
+            ignores_ids,
+            unsent,
+            unconfirmed,
+            watchers,
+            server_ids,
+            awaiting_progress,
+        };
+        tokio::spawn(stream.run(received, responses));
+        (state.stream, state.token) = (Some(commands.downgrade()), token);
+        commands
+    }
+}
+
+impl Watcher {
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
+        self.responses.recv().await.unwrap_or_else(|| Err(duplex::ended()))
+    }
+
+    /// Requests a progress notification.
+    pub(crate) fn request_progress(&self) {
+        self.commands.send(Command::RequestProgress(self.id)).ok();
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.responses.close();
+        self.commands.send(Command::Cancel(self.id)).ok();
+    }
+}
+
+/// The task of one stream.
+struct SharedStream {
+    group: Group,
+    cancelled: usize,
+    /// Whether two watchers have ever been unconfirmed at once.
+    has_pipelined: bool,
+    requests: UnboundedSender<WatchRequest>,
+    ignores_ids: Arc<AtomicBool>,
+    unsent: VecDeque<(WatchCreateRequest, Recipient)>,
+    /// The client's ids, in the order of their requests. A refusal has no id, only its position.
+    unconfirmed: VecDeque<(i64, Recipient)>,
+    /// The confirmed watchers, by the server's id.
+    watchers: BTreeMap<i64, Recipient>,
+    /// The server's id for each id of the client.
+    server_ids: BTreeMap<i64, i64>,
+    /// The watchers that have requested progress. The others do not get that notification: etcd
+    /// before 3.5.13 can send it ahead of events, and a watch would resume after those.
+    awaiting_progress: BTreeMap<i64, Recipient>,
+}
+
+impl SharedStream {
+    async fn run(
+        mut self,
+        mut commands: UnboundedReceiver<Command>,
+        mut responses: Responses<WatchResponse>,
+    ) {
+        let failure = loop {
+            tokio::select! {
+                biased;
+                command = commands.recv() => match command {
+                    Some(command) => self.on_command(command),
+                    None => return,
+                },
+                response = responses.next() => {
+                    let response = response.unwrap_or_else(|| Err(duplex::ended()));
+                    if let Err(failure) = response.and_then(|it| self.on_response(it)) {
+                        break failure;
+                    }
+                }
+            }
+            if self.group == Group::Resumed && CANCELLED_MAX + self.watchers.len() < self.cancelled
+            {
+                break duplex::ended();
+            }
+            self.create_watchers();
+        };
+        commands.close();
+        let unconfirmed = self.unconfirmed.iter().map(|(_, recipient)| recipient);
+        for recipient in self.watchers.values().chain(unconfirmed) {
+            recipient.send(Err(failure.clone())).ok();
+        }
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Create(request, recipient) => self.unsent.push_back((request, recipient)),
+            Command::Cancel(id) => {
+                let Some(watch_id) = self.server_ids.remove(&id) else { return };
+                self.cancelled += 1;
+                self.watchers.remove(&watch_id);
+                self.awaiting_progress.remove(&watch_id);
+                self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+            }
+            // etcd's gRPC proxy would log an error, and not respond.
+            Command::RequestProgress(_) if self.ignores_ids.load(Ordering::Relaxed) => {}
+            Command::RequestProgress(id) => {
+                self.awaiting_progress.extend(self.watchers.get(&id).map(|it| (id, it.clone())));
+                self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            }
+        }
+    }
+
+    fn create_watchers(&mut self) {
+        while self.unconfirmed.is_empty() || !self.ignores_ids.load(Ordering::Relaxed) {
+            let Some((request, recipient)) = self.unsent.pop_front() else { return };
+            if !recipient.is_closed() {
+                self.has_pipelined |= !self.unconfirmed.is_empty();
+                self.unconfirmed.push_back((request.watch_id, recipient));
+                self.send(RequestUnion::CreateRequest(request));
+            }
+        }
+    }
+
+    fn on_response(&mut self, response: WatchResponse) -> Result<(), Status> {
+        if response.created {
+            return self.on_created(response);
+        }
+        if response.watch_id == NO_ID {
+            for recipient in std::mem::take(&mut self.awaiting_progress).values() {
+                recipient.send(Ok(response.clone())).ok();
+            }
+        } else if let Some(recipient) = self.watchers.get(&response.watch_id) {
+            recipient.send(Ok(response)).ok();
+        }
+        Ok(())
+    }
+
+    fn on_created(&mut self, response: WatchResponse) -> Result<(), Status> {
+        let Some((id, recipient)) = self.unconfirmed.pop_front() else { return Ok(()) };
+        if !response.canceled {
+            if response.watch_id != id {
+                self.ignores_ids.store(true, Ordering::Relaxed);
+                if self.has_pipelined {
+                    return Err(Status::unavailable("the server ignores watch ids"));
+                }
+            }
+            self.server_ids.insert(id, response.watch_id);
+            self.watchers.insert(response.watch_id, recipient.clone());
+        }
+        if recipient.send(Ok(response)).is_err() {
+            self.on_command(Command::Cancel(id));
+        }
+        Ok(())
+    }
+
+    /// A broken stream shows in its responses.
+    fn send(&self, request: RequestUnion) {
+        self.requests.send(WatchRequest { request_union: Some(request) }).ok();
+    }
+}

@@ -1,0 +1,101 @@
+//! [`Pages`]: reads the keys of a prefix at one revision, in pages that each fit one request.
+
+use etcd_client::{GetOptions, KeyValue};
+
+use crate::connection::Connection;
+use crate::error::{Error, Obstacle, Result};
+use crate::keys::{end_of, first_key, revision};
+use crate::route::Clients;
+use crate::types::{KV, Listing};
+use kat_proto::ids::Revision;
+
+/// The keys of the first page, and the most of a later one.
+const PAGE_KEYS_FIRST: usize = 8;
+const PAGE_KEYS_MAX: usize = 1_000;
+/// The aim for the size of a page, which must arrive within one deadline.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Translates a key of a list, or leaves it out.
+type Translate = fn(&KeyValue) -> Option<Result<KV>>;
+
+/// A list that is read one page at a time. All pages are of the first one's revision.
+#[derive(Debug)]
+pub struct Pages {
+    /// An error if the client was closed.
+    connection: Result<Connection>,
+    prefix: String,
+    each: Translate,
+    /// The first key of the next page; `None` after the last page.
+    from: Option<Vec<u8>>,
+    /// 0 before the first page.
+    revision: Revision,
+    keys_max: usize,
+    page_bytes: usize,
+}
+
+impl Pages {
+    pub(crate) fn new(connection: Result<Connection>, prefix: &str, each: Translate) -> Pages {
+        let (from, prefix) = (Some(first_key(prefix).to_vec()), prefix.to_owned());
+        let (revision, keys_max, page_bytes) = (Revision(0), PAGE_KEYS_FIRST, PAGE_BYTES);
+        Pages { connection, prefix, each, from, revision, keys_max, page_bytes }
+    }
+
+    /// Reads the next page, of at most 1,000 keys; `None` after the last one. A prefix without keys
+    /// has one empty page.
+    ///
+    /// After [`Error::Unavailable`], or if the future is dropped, the next call reads the same
+    /// page. After [`Error::Compacted`], begin a new list.
+    pub async fn next_page(&mut self) -> Result<Option<Listing>> {
+        let Some(from) = self.from.as_deref() else { return Ok(None) };
+        let (doing, end) = (format!("list {:?}", self.prefix), &end_of(&self.prefix)[..]);
+        let (connection, at) = (self.connection.clone()?, self.revision.0);
+        let page = loop {
+            let count = self.keys_max;
+            let call = |mut clients: Clients| async move {
+                let options = GetOptions::new().with_range(end).with_limit(count as i64);
+                clients.kv.get(from, Some(options.with_revision(at))).await
+            };
+            let gone = Error::Compacted { compact_revision: Revision(at + 1) };
+            match connection.read(&doing, call).await {
+                Err(Error::Compacted { .. }) => return Err(gone),
+                Err(Error::Misuse { what }) if what.ends_with("future revision") => {
+                    return Err(gone);
+                }
+                // The link may be slow, or the values much larger than those of the page before.
+                Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if at != 0 && 1 < count => {
+                    (self.keys_max, self.page_bytes) = (count.div_ceil(16), self.page_bytes / 2);
+                }
+                page => break page?,
+            }
+        };
+        if at == 0 {
+            self.revision = revision(page.header());
+        }
+        let items = page.kvs().iter().filter_map(self.each).collect::<Result<_>>()?;
+        self.from = page.kvs().last().filter(|_| page.more()).map(|kv| [kv.key(), &[0]].concat());
+        let bytes: usize = page.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum();
+        let fitting = self.page_bytes / bytes.div_ceil(self.keys_max).max(1);
+        self.keys_max = fitting.clamp(1, PAGE_KEYS_MAX.min(8 * self.keys_max));
+        Ok(Some(Listing { items, revision: self.revision }))
+    }
+}
+
+/// Reads a prefix at one revision, and once more if a compaction or a restore removes that.
+pub(crate) async fn list(
+    connection: &Connection,
+    prefix: &str,
+    each: Translate,
+) -> Result<Listing> {
+    match read_pages(connection, prefix, each).await {
+        Err(Error::Compacted { .. }) => read_pages(connection, prefix, each).await,
+        listed => listed,
+    }
+}
+
+async fn read_pages(connection: &Connection, prefix: &str, each: Translate) -> Result<Listing> {
+    let (mut pages, mut items) = (Pages::new(Ok(connection.clone()), prefix, each), Vec::new());
+    while let Some(page) = pages.next_page().await? {
+        items.extend(page.items);
+    }
+    Ok(Listing { items, revision: pages.revision })
+}

@@ -1,0 +1,71 @@
+//! [`SendOnce`]: lets a write connect to several endpoints at a time, and reach only one of them.
+//!
+//! hyper reads the body of a request only once the connection is made. The first attempt whose body
+//! is read becomes the sender. The bodies of the others fail, so their servers see only headers.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+
+tokio::task_local! {
+    /// The write that is being polled, and the number of its attempt.
+    static ATTEMPT: (SendOnce, usize);
+}
+
+/// The attempts of one write.
+#[derive(Clone, Default)]
+pub(crate) struct SendOnce(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// Whether each attempt still runs. The request of an ended one may still wait in its channel.
+    is_running: Vec<bool>,
+    sender: Option<usize>,
+}
+
+impl SendOnce {
+    /// Runs an attempt, and also returns whether it has sent the write.
+    pub(crate) async fn attempt<T>(&self, call: impl Future<Output = T>) -> (T, bool) {
+        let number = {
+            let mut state = self.0.lock();
+            state.is_running.push(true);
+            state.is_running.len() - 1
+        };
+        let result = ATTEMPT.scope((self.clone(), number), call).await;
+        let mut state = self.0.lock();
+        state.is_running[number] = false;
+        (result, state.sender == Some(number))
+    }
+
+    pub(crate) fn is_sent(&self) -> bool {
+        self.0.lock().sender.is_some()
+    }
+
+    /// Allows another attempt to send, after the server has refused the write without applying it.
+    pub(crate) fn allow_again(&self) {
+        self.0.lock().sender = None;
+    }
+
+    /// Stops all attempts from sending, and returns whether one has sent the write.
+    pub(crate) fn finish(&self) -> bool {
+        let mut state = self.0.lock();
+        state.is_running.fill(false);
+        state.sender.is_some()
+    }
+}
+
+/// Makes the body of a write fail unless its attempt is the sender. Other bodies stay as they are.
+pub(crate) fn guard(body: Body) -> Body {
+    let Ok((write, number)) = ATTEMPT.try_with(Clone::clone) else { return body };
+    Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
+        let mut state = write.0.lock();
+        match state.is_running[number] && *state.sender.get_or_insert(number) == number {
+            true => frame,
+            false => Err(Status::cancelled("the write was sent to another endpoint")),
+        }
+    })))
+}

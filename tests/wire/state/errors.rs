@@ -1,0 +1,120 @@
+//! An error says what is true: about certificates, sessions, and writes that may have been applied.
+
+use std::fs;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kat::state::{Error, EtcdStore, Fault, Options, StateStore as _, TlsFiles};
+
+use super::proxy::Proxy;
+use super::{FOREVER, Rig, Server, block_on, in_time, store, until_async};
+use crate::process::Folder;
+use crate::server::EXTRA;
+use crate::tls::certificates::Certificates;
+
+everywhere!(a_lost_session_is_no_mistake_of_the_caller);
+async fn a_lost_session_is_no_mistake_of_the_caller(rig: &mut Rig) {
+    let session = rig.state().session(FOREVER).await.unwrap();
+    assert!(!session.put("", b"").await.unwrap_err().is_session_lost());
+    rig.client().await.lease_revoke(session.lease_id.0).await.unwrap();
+    // The server refuses the first call, and the client the second.
+    for _ in 0..2 {
+        let error = session.put("a", b"").await.unwrap_err();
+        assert!(error.is_session_lost() && !error.maybe_applied(), "{error}");
+    }
+}
+
+everywhere!(an_unanswered_write_is_in_doubt_and_not_repeated);
+async fn an_unanswered_write_is_in_doubt_and_not_repeated(rig: &mut Rig) {
+    let delay = |seconds| {
+        rig.proxies.iter().for_each(|it| it.delay_responses(Duration::from_secs(seconds)));
+    };
+    let connect =
+        || rig.connect_to(&[rig.addresses(), rig.addresses()].concat(), Options::default());
+    let (state, closed, mut changes) = (connect(), connect(), 0);
+    let before = closed.put("before", b"").await.unwrap();
+    let change = |_: Option<&_>| {
+        delay(600);
+        changes += 1;
+        Some(Vec::new())
+    };
+    let error = state.update("a", change).await.unwrap_err();
+    assert!(error.maybe_applied() && changes == 1, "{error}");
+
+    let client = rig.client().await;
+    let close = async {
+        let stored = async || client.clone().get("b", None).await.unwrap().take_kvs().pop();
+        assert_eq!(until_async("b is stored", stored).await.mod_revision(), before.0 + 2);
+        closed.close().await.unwrap();
+    };
+    let error = tokio::join!(closed.put("b", b""), close).0.unwrap_err();
+    assert!(error.maybe_applied(), "{error}");
+    assert!(!closed.put("b", b"").await.unwrap_err().maybe_applied());
+}
+
+#[test]
+fn a_write_at_the_quota_may_have_been_applied() {
+    for start in [Server::etcd_with, Server::kat_with] {
+        let server = start(&["--quota-backend-bytes=1000000"]);
+        block_on(async {
+            let (state, value) = (store(&server), vec![7; 100_000]);
+            let error =
+                until_async("it is full", async || state.put("a", &value).await.err()).await;
+            assert!(matches!(error, Error::Operator { why: Fault::NoSpace, .. }), "{error}");
+            assert!(error.maybe_applied() && error.to_string().contains("may have been applied"));
+        });
+    }
+}
+
+#[test]
+fn a_refused_certificate_is_named_until_it_is_renewed() {
+    let [ours, theirs] = [(); 2].map(|()| Folder::new());
+    for folder in [&ours, &theirs] {
+        let certificates = Certificates::new(folder.path(""));
+        certificates.server(1);
+        certificates.client("app");
+    }
+    let file = |flag, name| format!("--{flag}-file={}", ours.path(name).display());
+    let install = |from: &Folder| {
+        fs::copy(from.path("app.pem"), ours.path("used.pem")).unwrap();
+        fs::copy(from.path("app.key"), ours.path("used.key")).unwrap();
+    };
+    let assert_named = |error: Error| {
+        assert!(
+            error.to_string().contains("client certificate") && !error.maybe_applied(),
+            "{error}"
+        );
+    };
+    for start in [Server::etcd_with, Server::kat_with] {
+        let server = start(&[
+            "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
+            &file("cert", "server.pem"),
+            &file("key", "server.key"),
+            &file("trusted-ca", "ca.pem"),
+        ]);
+        block_on(async {
+            let proxy = Proxy::to_port(server.port(EXTRA)).await;
+            let endpoints = [proxy.endpoint.replace("http", "https")];
+            let connect =
+                |tls| EtcdStore::connect_tls(&endpoints, Options::default(), &tls).unwrap();
+            let tls = TlsFiles::trusted_ca(ours.path("ca.pem"));
+            let anonymous = connect(tls.clone());
+            for refused in join_all((0..5).map(|_| anonymous.put("a", b""))).await {
+                assert_named(refused.unwrap_err());
+            }
+
+            install(&ours);
+            let state = connect(tls.identity(ours.path("used.pem"), ours.path("used.key")));
+            let mut view = state.view("").await.unwrap();
+            view.changed().await.unwrap();
+            install(&theirs);
+            proxy.cut();
+            proxy.restore();
+            assert_named(in_time("the view fails", view.changed()).await.unwrap_err());
+            assert_named(view.list().unwrap_err());
+            store(&server).put("a", b"").await.unwrap();
+            install(&ours);
+            assert_eq!(in_time("the view recovers", view.changed()).await.unwrap().len(), 1);
+        });
+    }
+}

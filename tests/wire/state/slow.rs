@@ -1,0 +1,59 @@
+//! More endpoints never make a call fail that one endpoint serves.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use kat::state::{EtcdStore, Options, Revision, StateStore as _};
+
+use super::proxy::Link;
+use super::{FOREVER, Rig, Server, block_on};
+
+/// Returns a client with three endpoints, and a request timeout of 8 s.
+fn three_endpoints(rig: &Rig) -> EtcdStore {
+    let endpoints = Vec::from_iter(rig.addresses().into_iter().cycle().take(3));
+    rig.connect_to(
+        &endpoints,
+        Options { request_timeout: Duration::from_secs(8), credentials: None },
+    )
+}
+
+everywhere!(a_response_may_take_more_than_a_share_of_the_timeout);
+async fn a_response_may_take_more_than_a_share_of_the_timeout(rig: &mut Rig) {
+    let state = three_endpoints(rig);
+    let _connected = state.view("").await.unwrap();
+    rig.proxies.iter().for_each(|proxy| proxy.delay_responses(Duration::from_secs(3)));
+    let (watch, session) = (state.watch("a", Revision(0)), state.session(FOREVER));
+    let (written, ..) =
+        tokio::try_join!(state.put("a", b""), state.get("a"), watch, session).unwrap();
+    assert_eq!(state.list("").await.unwrap().revision, written, "the put was sent once");
+}
+
+everywhere!(a_large_response_has_a_thin_link_to_itself);
+async fn a_large_response_has_a_thin_link_to_itself(rig: &mut Rig) {
+    let (state, link) = (three_endpoints(rig), Link::new(200_000));
+    state.put("a", &vec![0; 1_000_000]).await.unwrap();
+    rig.proxies.iter().for_each(|proxy| proxy.throttle(Some(&link)));
+    assert_eq!(state.list("").await.unwrap().items.len(), 1);
+}
+
+everywhere!(a_read_leaves_a_link_that_is_too_thin: three_over_tls);
+async fn a_read_leaves_a_link_that_is_too_thin(rig: &mut Rig) {
+    let state = three_endpoints(rig);
+    state.put("a", &vec![0; 1_000_000]).await.unwrap();
+    rig.proxies[0].throttle(Some(&Link::new(50_000)));
+    assert!(state.get("a").await.unwrap().is_some());
+}
+
+#[test]
+fn a_write_passes_all_endpoints_that_do_not_connect() {
+    block_on(async {
+        let (silent, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), Server::kat());
+        let silent = format!("https://{}", silent.local_addr().unwrap());
+        let endpoints = [silent.clone(), silent, server.endpoint()];
+        let state = EtcdStore::connect(&endpoints, Options::default()).unwrap();
+        assert_eq!(state.put("a", b"").await, Ok(Revision(2)));
+        let options = Options { request_timeout: Duration::from_millis(300), credentials: None };
+        let error = EtcdStore::connect(&endpoints[..2], options).unwrap().put("a", b"").await;
+        assert!(!error.unwrap_err().maybe_applied());
+    });
+}

@@ -1,0 +1,103 @@
+//! Watches share a stream, and so do keep-alives. Each rig allows 100 streams on a connection.
+
+use std::process::{Command, Stdio};
+
+use futures::future::try_join_all;
+use kat::state::{Credentials, EtcdStore, Options, Revision, StateStore as _};
+
+use super::{Rig, Server, block_on, in_time, next, store, store_at, until_async};
+use crate::process::{Folder, Process, free_ports, peer};
+
+/// Opens watches concurrently, and checks that each gets the events of its own key.
+async fn check_watches(state: &EtcdStore, count: usize) {
+    let keys = Vec::from_iter((0..count).map(|at| format!("k{}", at % 7)));
+    let watches = try_join_all(keys.iter().map(|key| state.watch(key, Revision(0)))).await.unwrap();
+    try_join_all(keys[..7].iter().map(|key| state.put(key, b""))).await.unwrap();
+    for (key, mut watch) in keys.iter().zip(watches) {
+        assert_eq!(next(&mut watch).await.kv.key, *key);
+    }
+}
+
+everywhere!(watches_take_one_stream);
+async fn watches_take_one_stream(rig: &mut Rig) {
+    let state = rig.connect_to(&rig.addresses()[..1], Options::default());
+    let _stays = state.watch("a", Revision(0)).await.unwrap();
+    check_watches(&state, 300).await;
+    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcd"#;
+    assert_eq!(rig.metric(streams).await, 1);
+    await_watchers(rig, 1).await;
+}
+
+async fn await_watchers(rig: &Rig, count: u32) {
+    let has =
+        async || (rig.metric("etcd_debugging_mvcc_watcher_total").await == count).then_some(());
+    until_async(&format!("the member has {count} watchers"), has).await;
+}
+
+everywhere!(an_unread_watch_pauses_and_misses_nothing);
+async fn an_unread_watch_pauses_and_misses_nothing(rig: &mut Rig) {
+    let (state, mut written) =
+        (rig.connect_to(&rig.addresses()[..1], Options::default()), Vec::new());
+    let mut unread = state.watch("a", Revision(0)).await.unwrap();
+    let mut read = state.watch("a", Revision(0)).await.unwrap();
+    for _ in 0..30 {
+        written.push(state.put("a", &vec![0; 300_000]).await.unwrap());
+        assert_eq!(Some(&next(&mut read).await.kv.version), written.last());
+    }
+    await_watchers(rig, 1).await;
+    for revision in written {
+        assert_eq!(next(&mut unread).await.kv.version, revision);
+    }
+}
+
+everywhere!(a_new_watch_does_not_use_the_token_of_an_old_stream);
+async fn a_new_watch_does_not_use_the_token_of_an_old_stream(rig: &mut Rig) {
+    let credentials = Some(Credentials { user: "root".into(), password: "secret".into() });
+    let state = rig.connect(Options { credentials, ..Options::default() });
+    let (mut old, mut client) = (state.watch("a", Revision(0)).await.unwrap(), rig.client().await);
+    client.role_add("root").await.unwrap();
+    client.user_add("root", "secret", None).await.unwrap();
+    client.user_grant_role("root", "root").await.unwrap();
+    client.auth_enable().await.unwrap();
+    check_watches(&state, 10).await;
+    let written = state.put("a", b"").await.unwrap();
+    assert_eq!(next(&mut old).await.kv.version, written);
+}
+
+everywhere!(keep_alives_share_a_stream_that_ends_with_success);
+async fn keep_alives_share_a_stream_that_ends_with_success(rig: &mut Rig) {
+    let state = rig.connect_to(&rig.addresses()[..1], Options::default());
+    let sessions = try_join_all((0..20).map(|_| state.session(15))).await.unwrap();
+    let metric = async |name: &str| {
+        rig.metric(&format!("grpc_server_{name}grpc_method=\"LeaseKeepAlive")).await
+    };
+    let renewed = async || (metric("msg_sent_total{").await >= 20).then_some(());
+    until_async("all leases are renewed", renewed).await;
+    assert!(sessions.iter().all(|session| session.lost_reason().is_none()));
+    state.close().await.unwrap();
+    assert_eq!(metric("started_total{").await, 1);
+    let has_ended = async || (metric("handled_total{grpc_code=\"OK\",").await == 1).then_some(());
+    until_async("the stream has succeeded", has_ended).await;
+}
+
+/// That proxy ignores watch ids and progress requests, and answers keep-alives late.
+#[test]
+fn watches_views_and_sessions_work_through_the_grpc_proxy_of_etcd() {
+    let (server, folder, [port]) = (Server::etcd(), Folder::new(), free_ports());
+    let mut command = Command::new(peer("etcd"));
+    command.args(["grpc-proxy", "start", "--endpoints", &server.endpoint()]);
+    command.arg(format!("--listen-addr=127.0.0.1:{port}"));
+    command.arg(format!("--advertise-client-url=127.0.0.1:{port}"));
+    let _proxy = Process::start_with(&mut command, Stdio::null(), folder.path("log"));
+    block_on(async {
+        let state = store_at(&format!("http://127.0.0.1:{port}"));
+        until_async("the proxy serves", async || state.get("a").await.ok()).await;
+        let session = state.session(3).await.unwrap();
+        check_watches(&state, 30).await;
+        let view = state.view("a/").await.unwrap();
+        let written = store(&server).put("b", b"").await.unwrap();
+        in_time("the view has the revision", view.wait_for(written)).await.unwrap();
+        crate::wait::latency(std::time::Duration::from_secs(5)).await;
+        assert_eq!(session.lost_reason(), None);
+    });
+}
