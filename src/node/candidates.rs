@@ -52,6 +52,13 @@ impl Owner {
     }
 }
 
+/// The mark as it stands in a key, and at the end of a member id.
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:06x}", self.0)
+    }
+}
+
 fn random() -> u64 {
     getrandom::u64().expect("the system has random numbers")
 }

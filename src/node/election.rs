@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::candidates::Owner;
 use crate::data_dir::state_file::HeldKey;
 use kat_core::replica::Replica;
+use kat_core::tasks::boxed;
 use kat_state::{Error, EtcdStore, Leader, Leadership, LostReason, Revision, StateStore};
 
 /// The pause before a node campaigns again after it lost leadership. A random part of up to
@@ -77,8 +78,8 @@ impl Election {
         let candidate = Arc::new(candidate);
         let mut tasks = JoinSet::new();
         let observer = candidate.clone();
-        tasks.spawn(async move { observer.observe().await });
-        tasks.spawn(async move { candidate.campaign().await });
+        tasks.spawn(boxed(async move { observer.observe().await }));
+        tasks.spawn(boxed(async move { candidate.campaign().await }));
         Election { store, tasks, leaving, role }
     }
 
@@ -192,10 +193,10 @@ impl Candidate {
     fn on_elected(&self, leadership: &Leadership) {
         let (node, key) = (self.node.as_str(), leadership.key.as_str());
         let ttl = format!("{}s", self.ttl_seconds);
-        let event = "became_leader";
-        tracing::info!(event, scope = "kat", node, key, ttl, "Became leader: {node}");
+        let (event, agent) = ("became_leader", self.owner.to_string());
+        tracing::info!(event, scope = "kat", node, agent, key, ttl, "Became leader: {node}");
         let event = "leadership_state";
-        tracing::info!(event, scope = "kat", "leadership state: became leader node={node}");
+        tracing::info!(event, scope = "kat", agent, "leadership state: became leader node={node}");
         let held = HeldKey {
             key: leadership.key.clone(),
             create_revision: leadership.create_revision.0,
@@ -257,8 +258,18 @@ impl Candidate {
         if *id == self.node && Owner::of_key(key) == Some(self.owner) {
             return tracing::debug!("the leader has this node's key");
         }
-        let event = "observing_leader";
-        tracing::info!(event, scope = "kat", leader = id.as_str(), "observing leader {id}");
+        // Two agents on one machine have the same name.
+        let (event, agent) = ("observing_leader", self.owner.to_string());
+        let leader_agent = Owner::of_key(key).map(|owner| owner.to_string());
+        tracing::info!(
+            event,
+            scope = "kat",
+            leader = id.as_str(),
+            leader_agent,
+            agent,
+            key,
+            "observing leader {id}"
+        );
         self.role.send_if_modified(|role| match role {
             Role::Leader(_) => false,
             _ => {

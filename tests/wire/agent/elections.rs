@@ -74,8 +74,11 @@ fn a_bare_machine_gets_a_store_a_cluster_and_a_second_agent() {
     second.wait_for(&format!("observing leader {name}"));
     await_candidates(&host, 2);
     assert!(!second.log().contains("became leader") && !first.log().contains("observing"));
+    let (leads, observes) = (first.line("Became leader"), second.line("observing leader"));
+    assert!(observes["leader_agent"] == leads["agent"] && observes["agent"] != leads["agent"]);
     first.stop();
     second.wait_for("became leader");
+    assert_eq!(second.line("became leader")["agent"], observes["agent"]);
 }
 
 /// Starts three nodes whose leases outlast the test's waits.
