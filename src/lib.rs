@@ -124,6 +124,8 @@
 //! | migration from etcd | `server/migration/`, `core/replica/stock/`, `core/store/stock/` |
 //! | a rule that differs between releases of etcd | `core/store/stock/releases.rs` |
 //! | the proxies | `server/dropin/proxies/`, `wire/net/forwarder/` |
+//! | the retries and shared streams of the client | `state/attempts.rs`, `state/route.rs` |
+//! | the build and the packages | `Makefile`, `scripts/`, `deploy/` |
 //! | a flag of etcd | `server/dropin/flags.rs` |
 //! | a rule about the code | `tests/tidy.rs` |
 //!

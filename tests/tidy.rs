@@ -43,6 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("store", &["engine"]),
     ("engine", &[]),
     ("budget", &[]),
+    ("tasks", &[]),
     ("proto", &[]),
 ];
 
@@ -122,7 +123,7 @@ const BANS: &[Ban] = &[
         words: &["#[ignore", "#[should_panic"],
         inside: ALL,
         except: &[],
-        instead: "a test runs, slow ones behind KAT_SLOW=1, and returns",
+        instead: "a test runs, slow ones behind KAT_FULL=1, and returns",
     },
     Ban {
         words: &["allow(dead_code", "expect(dead_code"],
@@ -265,7 +266,9 @@ fn floors(files: &[File]) -> Vec<Finding> {
         let roots = own.into_iter().chain(["kat_core", "kat_wire"]);
         for (at, path) in roots.flat_map(|root| file.imports(root)) {
             let covers = |open: &str| path == open || path.starts_with(&format!("{open}::"));
-            if !covers(floor) && !covers("budget") && !open.iter().any(|open| covers(open)) {
+            if ![floor, "budget", "tasks"].into_iter().any(covers)
+                && !open.iter().any(|open| covers(open))
+            {
                 let open = if open.is_empty() { "nothing".into() } else { open.join(", ") };
                 let advice = format!("`{floor}` may import {open}; not `{path}`");
                 found.push(file.at(at, advice + ": move the code, or its use, to another layer"));

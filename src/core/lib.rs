@@ -6,6 +6,7 @@
 //!  consensus · store    raft and its log · the state machine; both are deterministic
 //!  engine               sorted rows on disk: RocksDB, and the segments of the raft log
 //!  budget               the memory limit, to which caches and queues are scaled
+//!  tasks                spawns tokio tasks without their types, for a shorter build
 //! ```
 //!
 //! Imports go down, and only `replica` uses both `consensus` and `store`. This crate is a part of
@@ -17,3 +18,4 @@ pub mod engine;
 pub mod refusals;
 pub mod replica;
 pub mod store;
+pub mod tasks;

@@ -24,6 +24,7 @@ use crate::data_dir::place::last_written;
 use crate::pki::{Pki, Subject};
 use crate::status::{UNLESS_REPLACED, reason};
 use kat_core::replica::Identity;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_server::errors::{Kind, Report};
@@ -124,7 +125,7 @@ async fn answer_outsider(
         return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
     }
     let data_dir = local.paths.data_dir.clone();
-    let read = tokio::task::spawn_blocking(move || lineage::predecessors(&data_dir));
+    let read = spawn_blocking(move || lineage::predecessors(&data_dir));
     let predecessors = read.await.unwrap_or_default();
     let position = Position::new((LogIndex(0), Term(0)), 0, None);
     Ok(Json(Answer { cluster, position, promised: (0, 0), predecessors, replaced_by: None }))
@@ -153,7 +154,7 @@ async fn answer(
     let last = replica.last_log_entry().await.ok_or_else(stops)?;
     let data_dir = local.paths.data_dir.clone();
     let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
-    let (written, predecessors) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+    let (written, predecessors) = spawn_blocking(read).await.unwrap_or_default();
     let position = Position::new(last, replica.reader().revision(), written);
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));

@@ -20,6 +20,7 @@ use super::watchers::{WatchOptions, WatchStream};
 use crate::consensus::{History, Identity};
 use crate::engine::Panic;
 use crate::store::{Access, Caller, Reader};
+use crate::tasks::{boxed, spawn_blocking};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -192,13 +193,13 @@ impl Replica {
         if let Some(sender) = sender {
             Meter::add_round_trip();
             let (replica, id) = (self.clone(), runtime.id());
-            runtime.spawn(async move {
+            runtime.spawn(boxed(async move {
                 // The reads that have arrived on this thread join meanwhile.
                 yield_now().await;
                 replica.shared.read_groups.close(id);
                 // The callers may have gone.
                 sender.send(replica.await_read_index().await).ok();
-            });
+            }));
         }
         outcome.await
     }
@@ -441,7 +442,7 @@ impl Replica {
     pub async fn defragment(&self) -> bool {
         let reader = self.shared.reader.clone();
         // This may take hours, so it has a thread of its own.
-        let compacted = tokio::task::spawn_blocking(move || reader.defragment()).await;
+        let compacted = spawn_blocking(move || reader.defragment()).await;
         let is_done = compacted.expect("defragmentation panics only on a disk failure");
         if is_done {
             self.settle().await;

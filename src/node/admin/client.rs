@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
+use kat_core::tasks::boxed;
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::member::SOCKET;
 use kat_server::member::status::Asked;
@@ -87,7 +88,7 @@ impl Admin {
             let (mut sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
             // The task ends with the connection, which ends when the body is read or dropped.
-            tokio::spawn(connection);
+            tokio::spawn(boxed(connection));
             sender.send_request(request).await
         });
         let response = match answered.await {

@@ -25,6 +25,7 @@ use crate::options::replica_options;
 use crate::survivors::{self, Advice, Other};
 use kat_core::replica::{self, Replica};
 use kat_core::store::{Caller, Request};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::CompactionRequest;
 use kat_proto::ids::ClusterId;
 use kat_server::config::Inputs;
@@ -67,7 +68,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let options = replica_options(&config, &data_dir);
     let written = last_written(&data_dir.join(MEMBER));
     let (directory, reading) = (data_dir.clone(), options.clone());
-    let member = tokio::task::spawn_blocking(move || StoppedMember::open(&directory, &reading));
+    let member = spawn_blocking(move || StoppedMember::open(&directory, &reading));
     let member = member.await.map_err(|why| unreadable(&why))?;
     let member = member.map_err(|report| with_repair(report, &data_dir))?;
     let (own, mut members) = (member.identity, member.reader.members());
@@ -126,13 +127,13 @@ impl StoppedNode {
     async fn force_new_cluster(self) -> Result<(), Failure> {
         let (data_dir, (id, _)) = (self.data_dir.clone(), Uuid::new_v4().as_u64_pair());
         let rename = move || Member::rename_cluster(&data_dir, ClusterId(id));
-        tokio::task::spawn_blocking(rename).await.map_err(|why| unreadable(&why))??;
+        spawn_blocking(rename).await.map_err(|why| unreadable(&why))??;
         let options = replica::Options { force_new_cluster: true, ..self.options };
         let data_dir = self.data_dir.clone();
         let open = move || {
             Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
         };
-        let member = tokio::task::spawn_blocking(open).await.map_err(|why| unreadable(&why))??;
+        let member = spawn_blocking(open).await.map_err(|why| unreadable(&why))??;
         let raised = raise_revision(member.replica()).await;
         member.stop().await;
         raised?;

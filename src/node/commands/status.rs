@@ -26,6 +26,7 @@ use crate::options::replica_options;
 use crate::ports::Ports;
 use crate::status::voters::UNLESS_REPLACED;
 use kat_core::engine::free_bytes;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::units::size;
 use kat_server::config::Inputs;
@@ -155,7 +156,7 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
     }
     let written = last_written(&data_dir.join(MEMBER));
     let (directory, options) = (data_dir.clone(), replica_options(&place.config, data_dir));
-    let opened = tokio::task::spawn_blocking(move || StoppedMember::open(&directory, &options));
+    let opened = spawn_blocking(move || StoppedMember::open(&directory, &options));
     let opened = opened.await.unwrap_or_else(|why| Err(damaged(why)));
     let joins = |member: &StoppedMember| {
         let (reader, own) = (&member.reader, member.identity.member);

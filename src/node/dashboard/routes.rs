@@ -12,7 +12,6 @@ use axum::routing::get;
 use http::{StatusCode, Uri};
 use serde::Serialize;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 use super::responses::{Query, files, malformed, protect, refuse, respond};
 use super::{events, keys, tables, value};
@@ -20,6 +19,7 @@ use crate::admin::{Admin, Target};
 use crate::context::node::NodeContext;
 use crate::status;
 use kat_core::store::{Reader, Rejection};
+use kat_core::tasks::spawn_blocking;
 
 /// The same as [`refusal`] for the tables, which name keys and clients.
 const WITHOUT_LOGIN: &str = "This page has no login, and the store needs one. To see this table, \

@@ -15,13 +15,13 @@ use http::StatusCode;
 use http::header::HOST;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::responses::{Query, failed, files, protect, refuse, respond};
 use super::tables;
 use crate::admin::Target;
 use crate::status::{Verdict, at_endpoints};
+use kat_core::tasks::spawn_blocking;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_wire::api::serve_pages;
 

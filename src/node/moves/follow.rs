@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{FutureExt as _, join_all};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +16,7 @@ use crate::pki::{NodeTls, log_failure};
 use crate::ports::{Ports, Served};
 use crate::runtime::web_routes::web_routes;
 use crate::{certificates, join};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 use kat_server::config::{Address, Config, Tracker};

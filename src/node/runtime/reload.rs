@@ -5,6 +5,7 @@
 
 use tokio::signal::unix::{SignalKind, signal};
 
+use kat_core::tasks::spawn_blocking;
 use kat_server::config::{Inputs, Purpose, load};
 use kat_server::log;
 
@@ -15,7 +16,7 @@ pub(crate) async fn reload_on_signal(inputs: Inputs) {
     while hangups.recv().await.is_some() {
         let inputs = Inputs { purpose: Purpose::Look, ..inputs.clone() };
         // Resolving the advertised address may take seconds.
-        let Ok(loaded) = tokio::task::spawn_blocking(move || load(&inputs)).await else { continue };
+        let Ok(loaded) = spawn_blocking(move || load(&inputs)).await else { continue };
         match loaded {
             Ok(config) => apply(&config.spec.log_level),
             Err(invalid) => {

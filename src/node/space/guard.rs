@@ -24,6 +24,7 @@ use super::room;
 use crate::context::facts::{DiskSpace, NodeFacts};
 use crate::context::node::NodeContext;
 use kat_core::store::{Caller, Request, Sizes};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kat_proto::ids::MemberId;
@@ -76,7 +77,7 @@ async fn watch_disk(mut disk: Disk, local: &NodeContext) {
             let space = disk.check(may_reserve);
             (disk, space)
         };
-        let Ok((back, space)) = tokio::task::spawn_blocking(look).await else { return };
+        let Ok((back, space)) = spawn_blocking(look).await else { return };
         disk = back;
         let mut pause = CHECK_EVERY;
         if let Ok(space) = space {

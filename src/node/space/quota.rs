@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::disk::{are_on_one_disk, measure};
 use crate::context::node::NodeContext;
+use kat_core::tasks::spawn_blocking;
 use kat_server::config::Spec;
 use kat_server::member::MEMBER;
 use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, recorded};
@@ -29,7 +30,7 @@ pub(super) async fn keep(local: &NodeContext) {
     let paths = local.paths.clone();
     // The disk of backups may not answer.
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
-    let Ok(has_backups) = tokio::task::spawn_blocking(look).await else { return };
+    let Ok(has_backups) = spawn_blocking(look).await else { return };
     let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
     let (data_dir, reader) = (&local.paths.data_dir, local.replica.reader());
     let Ok(size) = disk_size(data_dir) else { return };

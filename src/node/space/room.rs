@@ -14,6 +14,7 @@ use super::disk::{RESERVE_BYTES, measure, remove_reserve, reserved};
 use crate::backup::{reclaim, reclaimable};
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
+use kat_core::tasks::spawn_blocking;
 use kat_server::config::Config;
 use kat_server::member::MEMBER;
 use kat_wire::api::Transport;
@@ -68,7 +69,7 @@ pub(super) async fn watch(local: &NodeContext) {
                 }
                 (reclaimable(&paths), is_space_held)
             };
-            let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
+            let Ok(found) = spawn_blocking(look).await else { return };
             (backups, is_space_held) = found;
         }
         if grown.is_some() {

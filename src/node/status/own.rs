@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use jiff::Timestamp;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
@@ -14,6 +13,7 @@ use crate::context::node::NodeContext;
 use crate::data_dir::state_file::Record;
 use crate::pki::Ledger;
 use kat_core::replica::Replica;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{RangeRequest, range_request};
 use kat_state::LEADER_ELECTION;
 use kat_wire::api::ClientCertificate;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::config::ROOT_PASSWORD_FILE;
 use crate::errors::{Kind, Report};
 use crate::member::Member;
 use kat_core::store::unquoted;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::small_file;
 use kat_wire::api::PASSWORD_BYTES_MAX;
 

@@ -15,6 +15,7 @@ use crate::dropin::{Settings, Stage, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
+use kat_core::tasks::boxed;
 use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::Place;
 use kat_wire::api::HostLink;
@@ -58,7 +59,7 @@ impl Server {
         let channel = outlets.link.channel();
         // It also stops a member whose start is cancelled.
         let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let token = CancellationToken::new();
             let running = async {
                 let outcome = supervise(&settings, &token, &outlets).await;
@@ -67,7 +68,7 @@ impl Server {
             };
             let (outcome, ()) = tokio::join!(running, claim.await_stop().map(|()| token.cancel()));
             outlets.phases.send_replace(Phase::Stopped(outcome));
-        });
+        }));
         let is_known = identity.wait_for(Option::is_some).await.is_ok();
         match is_known {
             true => Ok(Server { channel, scope, identity, phase, stop }),

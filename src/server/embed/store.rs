@@ -8,7 +8,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
@@ -22,6 +22,7 @@ use crate::member::{
     make_private, member_exists, refuse_node, replica_options, transport,
 };
 use crate::process::crash_report;
+use kat_core::tasks::{boxed, spawn_blocking};
 use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::repair::{Repair, Setup};
 use kat_wire::api::{self, HostLink, Listener};
@@ -137,7 +138,7 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
     let (users, owner) = (Arc::new(stop.clone().drop_guard()), claim.dropped.clone().drop_guard());
     let ((on_started, started), own_link) = (oneshot::channel(), link.clone());
     let (on_crash, crash) = watch::channel(None);
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(boxed(async move {
         let (lifecycle, address) = match Box::pin(start_member(builder)).await {
             Ok(started) => started,
             Err(failure) => return drop(on_started.send(Err(failure))),
@@ -149,7 +150,7 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
         });
         on_started.send(Ok(address)).ok();
         Open { lifecycle, _temporary: temporary, claim }.serve(&own_link).await;
-    });
+    }));
     let started = started.await;
     let address =
         started.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use kat_core::replica::Replica;
 use kat_core::store::{PrefixRow, Reader, SizeSample, key_text, parse_key_text};
+use kat_core::tasks::spawn_blocking;
 use kat_wire::transport::Queries;
 
 /// The name of the query.

@@ -26,6 +26,7 @@ use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use crate::process::{AwaitedAnswer, crash_report};
 use kat_core::replica::{Part, Replica};
+use kat_core::tasks::{boxed, spawn_blocking};
 use kat_upkeep::corruption::{self, Checks};
 use kat_upkeep::{repair, scale};
 use kat_wire::api::{Exclusion, Listener, Transport};
@@ -111,7 +112,7 @@ pub enum End {
 pub async fn open_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Report> + Send + 'static,
 ) -> Result<T, Report> {
-    tokio::task::spawn_blocking(work).await.map_err(|why| {
+    spawn_blocking(work).await.map_err(|why| {
         Kind::STORE.report("the store cannot be opened", "check the log").because(why)
     })?
 }
@@ -149,26 +150,30 @@ impl Lifecycle {
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
         let observer = member.observer();
         observer.watch_certificates(&peers);
-        tasks.spawn(status::run(observer));
+        tasks.spawn(boxed(status::run(observer)));
         status::register(observer);
         queries::register(transport);
         api.register_queries();
         versions::register(replica, transport);
         top::register(transport, api.load());
-        tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
-        tasks.spawn(du::serve(transport.queries(), replica));
-        tasks.spawn(closed_prefixes::serve(observer, replica.reader(), api.load()));
+        tasks.spawn(boxed(compaction::run(
+            replica.clone(),
+            upkeep.history,
+            upkeep.data_dir.clone(),
+        )));
+        tasks.spawn(boxed(du::serve(transport.queries(), replica)));
+        tasks.spawn(boxed(closed_prefixes::serve(observer, replica.reader(), api.load())));
         memory::add_to_status(observer, api, replica.clone());
-        tasks.spawn(memory::run(replica.clone()));
-        tasks.spawn(replica.pulse(Part::Listeners));
-        tasks.spawn(versions::run(replica.clone(), transport.clone()));
-        tasks.spawn(stock_release::run(replica.clone(), transport.clone()));
+        tasks.spawn(boxed(memory::run(replica.clone())));
+        tasks.spawn(boxed(replica.pulse(Part::Listeners)));
+        tasks.spawn(boxed(versions::run(replica.clone(), transport.clone())));
+        tasks.spawn(boxed(stock_release::run(replica.clone(), transport.clone())));
         let (host, own, others) = (Arc::clone(repairs.host()), replica.clone(), transport.clone());
         let checks = upkeep.checks;
-        tasks.spawn(async move { corruption::run(&*host, &own, &others, checks).await });
+        tasks.spawn(boxed(async move { corruption::run(&*host, &own, &others, checks).await }));
         let scrubs = scrub::start(&member, &repairs);
-        tasks.spawn(repairs.attach(&member));
-        tasks.spawn(scrubs);
+        tasks.spawn(boxed(repairs.attach(&member)));
+        tasks.spawn(boxed(scrubs));
         let Upkeep { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
         let archiver = Archiver::new(
             settings.archive.as_ref(),
@@ -177,16 +182,16 @@ impl Lifecycle {
             archived_files,
             is_forced,
         );
-        tasks.spawn(archiver.start(observer, api));
+        tasks.spawn(boxed(archiver.start(observer, api)));
         for listener in peers {
             let (api, stop) = (api.clone(), stop_others.clone());
             let more = routes.for_members(observer, (replica, transport));
-            tasks.spawn(async move { api.serve_peers(listener, more, stop).await });
+            tasks.spawn(boxed(async move { api.serve_peers(listener, more, stop).await }));
         }
         for listener in metrics {
             let (api, stop) = (api.clone(), stop_others.clone());
             let more = if listener.is_local() { routes.local.clone() } else { Router::new() };
-            tasks.spawn(async move { api.serve_metrics(listener, more, stop).await });
+            tasks.spawn(boxed(async move { api.serve_metrics(listener, more, stop).await }));
         }
         let (clients, stop_clients) = (Mutex::default(), CancellationToken::new());
         Lifecycle {
@@ -203,7 +208,7 @@ impl Lifecycle {
 
     /// Runs a task of the front end for as long as the member serves.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.others.lock().spawn(task);
+        self.others.lock().spawn(boxed(task));
     }
 
     /// Serves clients from now on.
@@ -214,7 +219,7 @@ impl Lifecycle {
         self.spawn(status::try_reads(observer.clone()));
         for listener in listeners {
             let (api, stop) = (self.member.api().clone(), self.stop_clients.clone());
-            self.clients.lock().spawn(async move { api.serve(listener, stop).await });
+            self.clients.lock().spawn(boxed(async move { api.serve(listener, stop).await }));
         }
     }
 

@@ -26,6 +26,7 @@ use kat_core::replica::{
 };
 use kat_core::store::stock::{Limits, begin_compatible};
 use kat_core::store::{self, Caller, ImportAs, Imported, Request};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
 use kat_wire::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
@@ -239,7 +240,7 @@ impl Member {
             match self.try_publish(name, client_urls).await {
                 Ok(()) => {
                     let replica = self.replica.clone();
-                    tokio::task::spawn_blocking(move || replica.complete_history()).await.ok();
+                    spawn_blocking(move || replica.complete_history()).await.ok();
                     return Ok(());
                 }
                 Err(Failure::Unavailable(Unavailable::Stopped)) => {
@@ -344,7 +345,7 @@ impl Member {
         peers.stop().await;
         drop((peers, api, observer));
         let stop = move || drop((threads, replica));
-        if tokio::task::spawn_blocking(stop).await.is_err() {
+        if spawn_blocking(stop).await.is_err() {
             tracing::warn!("the store did not shut down cleanly");
         }
         tracing::debug!(took = ?begin.elapsed(), "the store is on disk");

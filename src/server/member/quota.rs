@@ -8,13 +8,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::data_dir::MEMBER;
 use super::status::WARNING_PERCENT;
 use kat_core::engine::{Space, pinned};
 use kat_core::replica::Replica;
+use kat_core::tasks::spawn_blocking;
 
 /// The file with the number of copies, in the directory of the member.
 const COPIES: &str = "quota-copies";

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::data_dir::MEMBER;
 use kat_core::engine::synced::{self, DEFAULT_MODE};
 use kat_core::replica::Replica;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The name of the file, in the directory of the member.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use kat_core::store::key_text;
+use kat_core::tasks::spawn_blocking;
 pub use kat_wire::api::By;
 use kat_wire::api::{Client, Counts, Load, LoadEntry, LoadReport};
 use kat_wire::transport::{Answered, Transport};

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::restart::forbid_restart;
 use crate::errors::{Kind, Report};
 use crate::log;
+use kat_core::tasks::boxed;
 
 /// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(9);
@@ -91,7 +92,7 @@ impl Stop {
         limit_stop(second).map_err(failed)?;
         let stop = Stop { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let first = either(&mut terminate, &mut interrupt).await;
             let signal = if first == SIGTERM { "terminated" } else { "interrupt" };
             tracing::info!(signal, "received signal; shutting down");
@@ -106,7 +107,7 @@ impl Stop {
                     exit(128 + again);
                 }
             }
-        });
+        }));
         Ok(stop)
     }
 

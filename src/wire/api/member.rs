@@ -15,8 +15,10 @@ use crate::api::options::{Options, TokenKind};
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::transport::Transport;
+use futures::future::BoxFuture;
 use kat_core::replica::{self, Failure, Holder, Replica, Ticket, Unavailable, WatchOptions};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
+use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -101,7 +103,7 @@ impl Member {
             return Ok(Caller::default());
         }
         // Boxed, like the other rare steps below, so that the usual call does not carry its state.
-        Box::pin(self.user(credentials)).await
+        boxed(self.user(credentials)).await
     }
 
     async fn user(&self, credentials: &Credentials) -> Result<Caller, Status> {
@@ -199,7 +201,7 @@ impl Member {
     /// through its log, so without a raft leader the error is that of a proposal.
     pub(crate) async fn current_caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let replica = &self.replica;
-        replica.linearize().await.map_err(|why| match why {
+        boxed(replica.linearize()).await.map_err(|why| match why {
             Unavailable::TimedOut if replica.status().leader.is_none() => Unavailable::NotProposed,
             why => why,
         })?;
@@ -244,13 +246,14 @@ impl Member {
         Ok(())
     }
 
-    /// Proposes a request for a caller, and waits until it is applied.
-    pub(crate) async fn propose_as(
-        &self,
-        credentials: &Credentials,
+    /// Proposes a request for a caller, and waits until it is applied. The future is boxed, so that
+    /// it is not compiled into each of its many callers.
+    pub(crate) fn propose_as<'a>(
+        &'a self,
+        credentials: &'a Credentials,
         request: Request,
-    ) -> Result<Reply, Status> {
-        self.propose_with(credentials, request, &mut None).await
+    ) -> BoxFuture<'a, Result<Reply, Status>> {
+        boxed(async move { self.propose_with(credentials, request, &mut None).await })
     }
 
     async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
@@ -271,7 +274,7 @@ impl Member {
         let turn = self.replica.await_turn(caller, request).await;
         let turn = turn.map_err(|failure| self.explain(failure, begin))?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
-            Box::pin(self.check_prefix_quotas(caller, request)).await?;
+            boxed(self.check_prefix_quotas(caller, request)).await?;
         }
         Ok(turn)
     }
@@ -288,8 +291,10 @@ impl Member {
         let caller = self.proposer(credentials, &request).await?;
         let begin = Begin::of(self);
         let turn = self.await_turn(&caller, &request, &begin).await?;
-        // The store may have reached its quota during the wait.
-        self.check_space(credentials, &request).await?;
+        if turn.is_some() {
+            // The store may have reached its quota during the wait.
+            self.check_space(credentials, &request).await?;
+        }
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
         if share.is_none() {
             return outcome.await.map_err(|failure| self.explain(failure, &begin));
@@ -340,14 +345,14 @@ impl Member {
         }
         let reader = self.reader();
         if reader.needs_exact_admission() {
-            self.replica.linearize().await?;
+            boxed(self.replica.linearize()).await?;
             reader.admits(&caller, request)?;
             return Ok(caller);
         }
         let is_refused = || reader.is_auth_on() && reader.admits(&caller, request).is_err();
         // This member may not have the newest permissions yet. If it cannot get them, the
         // request is decided when it is applied.
-        if is_refused() && self.replica.linearize().await.is_ok() && reader.is_auth_on() {
+        if is_refused() && boxed(self.replica.linearize()).await.is_ok() && reader.is_auth_on() {
             reader.admits(&caller, request)?;
         }
         Ok(caller)
@@ -355,7 +360,7 @@ impl Member {
 
     /// Proposes a request of the server itself.
     pub(crate) async fn propose(&self, request: Request) -> Result<Reply, Status> {
-        self.propose_for(&Caller::default(), request).await
+        boxed(self.propose_for(&Caller::default(), request)).await
     }
 
     /// Refuses a request that would exceed the quota, and raises the alarm `NOSPACE`. All
@@ -369,7 +374,7 @@ impl Member {
         if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
             return Ok(());
         }
-        Box::pin(self.raise_no_space(credentials, request)).await
+        boxed(self.raise_no_space(credentials, request)).await
     }
 
     async fn raise_no_space(
@@ -379,7 +384,7 @@ impl Member {
     ) -> Result<(), Status> {
         let caller = self.proposer(credentials, request).await?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
-            Box::pin(self.check_prefix_quotas(&caller, request)).await?;
+            boxed(self.check_prefix_quotas(&caller, request)).await?;
         }
         let member = self.replica.identity().member.0;
         let alarm = pb::AlarmType::Nospace as i32;

@@ -1,8 +1,8 @@
 //! The methods of all gRPC services, from the descriptors of `proto/`.
 //!
-//! A method that is added there is counted and served without a change here. What the
-//! descriptors do not say stands where it is used: the paths of the JSON gateway in
-//! `gateway/routes.rs`, the methods whose duration is measured in `metrics/calls.rs`.
+//! A method that is added there is counted without a change here. What the
+//! descriptors do not say stands where it is used: the handlers in `grpc/services.rs`, the paths of
+//! the JSON gateway in `gateway/routes.rs`, and the timed methods in `metrics/calls.rs`.
 
 use std::sync::LazyLock;
 

@@ -60,6 +60,12 @@ impl Pool {
             .build(connector);
         Arc::new(Pool { connections, is_replaced: watch::Sender::new(false) })
     }
+
+    /// Not inlined, or each crate that awaits [`Client::send`] would compile hyper's client again.
+    #[inline(never)]
+    fn request(&self, request: Request<Body>) -> legacy::ResponseFuture {
+        self.connections.request(request)
+    }
 }
 
 /// A response that was read to its end.
@@ -118,7 +124,7 @@ impl Client {
         let request = if is_socket { request.header("host", "localhost") } else { request };
         let mut request = request.uri(page).body(body).map_err(|why| of(&why))?;
         let connection = capture_connection(&mut request);
-        let response = self.pool.load().connections.request(request);
+        let response = self.pool.load().request(request);
         let response = tokio::time::timeout(patience, response).await;
         let connection = connection.connection_metadata();
         let response = response.map_err(|_elapsed| match *connection {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::identity;
 use kat_core::replica::{History, Replica};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::MemberId;
 
 const HEADER: HeaderName = HeaderName::from_static("x-kat-history");
@@ -54,7 +55,7 @@ pub(crate) async fn check_request(
     };
     if is_news && identity::author(headers).is_some_and(|id| replica.status().leader == Some(id)) {
         let replica = replica.clone();
-        tokio::task::spawn_blocking(move || replica.adopt_history(theirs)).await.ok();
+        spawn_blocking(move || replica.adopt_history(theirs)).await.ok();
     }
     Ok(())
 }

@@ -23,6 +23,7 @@ use super::transport::Transport;
 use crate::net::client::{SHORT_BYTES_MAX, request};
 use kat_core::replica::repair::{Fetched, import};
 use kat_core::replica::{Engines, Unusable};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_upkeep::hashes::Answer;
@@ -104,7 +105,7 @@ impl Network for Transport {
             }
         }));
         let stream = Joiner { pieces, piece: Bytes::new() };
-        Ok(tokio::task::spawn_blocking(move || import(&into, stream)).await?)
+        Ok(spawn_blocking(move || import(&into, stream)).await?)
     }
 }
 

@@ -18,6 +18,7 @@ use super::queue::{Limits, Queue, Refused};
 use super::snapshot::send;
 use super::urls::Urls;
 use kat_core::budget;
+use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
@@ -58,7 +59,7 @@ impl Tasks {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         let task = async move { stop.run_until_cancelled(task).await.unwrap_or(()) };
-        self.running.spawn_on(task, &self.runtime);
+        self.running.spawn_on(boxed(task), &self.runtime);
     }
 
     /// The same, for tasks that may end earlier.

@@ -18,6 +18,7 @@ use super::snapshot::source::{Form, Reading, read_store};
 use super::transport::Transport;
 use crate::net::respond::refuse;
 use kat_core::replica::{Identity, Replica};
+use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
 use kat_upkeep::messages::{Fetch, Reply};
 use kat_upkeep::states::{self, Withheld};
@@ -80,12 +81,12 @@ async fn serve_store(
         .map_err(|why| Refused::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let peer = member.to_string();
     tracing::info!(event = "store_sending", peer, "sending the store for a repair");
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         thread.await.ok();
         drop(turn);
         tokio::time::sleep(HOLD_LOG_FOR).await;
         drop(hold);
-    });
+    }));
     Ok(Response::new(Body::from_stream(ReceiverStream::new(pieces))))
 }
 

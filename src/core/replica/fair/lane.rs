@@ -7,6 +7,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::schedule::{Flow, Place, Schedule};
+use crate::tasks::boxed;
 
 /// Limits the cost of the work that runs. Its user bounds the number of waiters.
 pub struct Lane(Arc<Mutex<Schedule<Signal>>>);
@@ -84,7 +85,7 @@ impl Drop for Ticket {
             let Some(runtime) = signals[0].runtime.clone() else { return };
             let is_own = |it: &Signal| it.runtime.as_ref().map(Handle::id) == Some(runtime.id());
             let (own, others): (Vec<_>, Vec<_>) = signals.into_iter().partition(is_own);
-            runtime.spawn(async move { drop(own) });
+            runtime.spawn(boxed(async move { drop(own) }));
             signals = others;
         }
     }

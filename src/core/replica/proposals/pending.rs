@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
+use crate::tasks::boxed;
 
 /// Waiters at a time; a proposal beyond is refused as too many requests.
 const WAITERS_MAX: usize = 1 << 16;
@@ -294,12 +295,12 @@ fn deliver(answered: Vec<(Waiter, Outcome)>) {
             drop(answer.send(outcome));
             continue;
         }
-        runtime.spawn(async move {
+        runtime.spawn(boxed(async move {
             for (answer, outcome) in answers {
                 // The caller may have gone.
                 drop(answer.send(outcome));
             }
-        });
+        }));
     }
 }
 

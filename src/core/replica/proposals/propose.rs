@@ -11,6 +11,7 @@ use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
 use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
+use crate::tasks::boxed;
 use kat_proto::ids::MemberId;
 
 impl Replica {
@@ -113,10 +114,10 @@ impl Replica {
         {
             // The proposals that have arrived on this thread share one wake-up, and one entry. It
             // takes a task: this future may belong to a client that has stopped reading.
-            runtime.spawn(async move {
+            runtime.spawn(boxed(async move {
                 yield_now().await;
                 drop(delay);
-            });
+            }));
         }
         let meter = Meter::of_call();
         let submitted = self.submit_with(caller, request, ticket, Some(meter.clone()));

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
 
 use super::stream::WatchStream;
 use crate::replica::fair::{Flow, Meter};
+use crate::tasks::{boxed, spawn_blocking};
 
 /// The notes, and the most rows, that are read ahead at a time.
 const NOTES_MAX: usize = 256;
@@ -54,11 +54,11 @@ impl WatchStream {
         let (flow, meter) = (Flow::current(), Meter::of_call());
         let read = meter.wrap(move || reader.prefetch_before(keys));
         is_running.store(true, Ordering::Release);
-        runtime.spawn(async move {
+        runtime.spawn(boxed(async move {
             let _held = (lane.enter(flow, 1).await, meter);
             spawn_blocking(read).await.ok();
             is_running.store(false, Ordering::Release);
             mailbox.wake();
-        });
+        }));
     }
 }

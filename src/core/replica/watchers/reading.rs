@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 
 use super::batch::{BatchMemory, Share, bytes_of};
 use super::fragments::FRAME_BYTES_MAX;
@@ -21,6 +21,7 @@ use super::mailbox::Mailbox;
 use super::watcher::Interest;
 use crate::replica::fair::{Flow, Lane, Meter};
 use crate::store::{EventRows, Reader, Rejection};
+use crate::tasks::{boxed, spawn_blocking};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::Event;
 
@@ -146,7 +147,7 @@ impl Readers {
             return reading;
         };
         let (flow, read) = (Flow::current(), reading.meter.wrap(read));
-        runtime.spawn(async move {
+        runtime.spawn(boxed(async move {
             let _turn = lane.enter(flow, 1).await;
             // The stream drops its side when it takes the slice, or ends.
             let is_awaited = || Arc::strong_count(&state) > 1;
@@ -163,7 +164,7 @@ impl Readers {
                 }
             }
             *state.lock() = State::Dropped;
-        });
+        }));
         reading
     }
 }

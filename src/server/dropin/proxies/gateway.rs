@@ -23,6 +23,7 @@ use crate::dropin::flag_error::FlagError;
 use crate::dropin::sockets::{host_and_port, listen_on_host};
 use crate::dropin::url::authority;
 use crate::process::notify;
+use kat_core::tasks::boxed;
 use kat_wire::api::{dial, probe};
 use kat_wire::net::forwarder::{Backends, State};
 
@@ -75,11 +76,11 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
         match listener.accept().await {
             Ok((client, _)) => {
                 let (endpoints, backends) = (Arc::clone(&endpoints), Arc::clone(&backends));
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     if let Err(why) = endpoints.forward(client, &backends).await {
                         tracing::debug!(%why, "a connection has failed");
                     }
-                });
+                }));
             }
             Err(why) => {
                 tracing::warn!(%why, "cannot accept connections");

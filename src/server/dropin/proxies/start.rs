@@ -11,6 +11,7 @@ use super::{flags, gateway, grpc};
 use crate::dropin::flag_error::FlagError;
 use crate::log::{self, Form, Output};
 use crate::process::{SecondSignal, Stop, notify};
+use kat_core::tasks::boxed;
 
 /// Whether the first argument asks for a proxy.
 pub fn is_proxy(arguments: &[String]) -> bool {
@@ -37,10 +38,10 @@ pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
 pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagError> {
     let stop = Stop::listen(SecondSignal::IsIgnored).map_err(|why| FlagError::new(why.what))?;
     let token = stop.token.clone();
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         token.cancelled().await;
         notify(&[NotifyState::Stopping]);
-    });
+    }));
     run(arguments, &stop.token).await?;
     Ok(stop.signal().unwrap_or(SIGTERM))
 }

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::{Kind, Report, quoted};
 use kat_archive::{Archive, Fault, Key, Settings};
+use kat_core::tasks::spawn_blocking;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 

@@ -20,6 +20,7 @@ use crate::process::can_restart;
 use kat_core::engine::{Cause, Flaw, Generations as _, Panic, free_bytes, pinned, synced};
 use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed, SystemClock};
 use kat_core::store::Mark;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::paths::unless_missing;
 use kat_proto::units::size;
 use kat_upkeep::{Files, Host, Place};
@@ -52,7 +53,7 @@ impl Host for Disk {
     }
 
     async fn run(&self, work: Box<dyn FnOnce() + Send>) -> Result<(), Panic> {
-        tokio::task::spawn_blocking(work).await.map_err(|why| match why.try_into_panic() {
+        spawn_blocking(work).await.map_err(|why| match why.try_into_panic() {
             Ok(payload) => Panic::of(&*payload),
             Err(cancelled) => Cause::Other.with(cancelled),
         })

@@ -20,6 +20,7 @@ use crate::member::status::{Health, Notes};
 use crate::process::{notify, on_disk_failure};
 use kat_core::replica::repair::Fault;
 use kat_core::store::Reader;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::units::duration;
 use kat_upkeep::Wait;
@@ -135,7 +136,7 @@ async fn prune(member_dir: PathBuf, reader: Reader) {
     loop {
         tokio::time::sleep(PRUNE_EVERY).await;
         let (member_dir, bytes) = (member_dir.clone(), reader.stored_bytes());
-        tokio::task::spawn_blocking(move || kept::prune(&member_dir, bytes)).await.ok();
+        spawn_blocking(move || kept::prune(&member_dir, bytes)).await.ok();
     }
 }
 

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::process::notify;
+use kat_core::tasks::boxed;
 use kat_upkeep::Beacon;
 use kat_upkeep::repair::Repairer;
 use kat_wire::api::{Listener, serve_pages, standby_routes};
@@ -74,7 +75,7 @@ impl Standby {
         self.serve(sockets.peers, &for_peers, &self.serves_peers);
         if owns_process {
             let keeping = keep_service(beacon.clone());
-            tokio::spawn(self.serves_clients.clone().run_until_cancelled_owned(keeping));
+            tokio::spawn(boxed(self.serves_clients.clone().run_until_cancelled_owned(keeping)));
         }
     }
 
@@ -89,7 +90,9 @@ impl Standby {
     fn serve(&self, listeners: &[Listener], routes: &Router, stop: &CancellationToken) {
         for listener in listeners {
             match listener.try_clone() {
-                Ok(it) => drop(self.servers.spawn(serve_pages(it, routes.clone(), stop.clone()))),
+                Ok(it) => {
+                    drop(self.servers.spawn(boxed(serve_pages(it, routes.clone(), stop.clone()))));
+                }
                 Err(error) => tracing::warn!(%error, "cannot answer on a port during the repair"),
             }
         }

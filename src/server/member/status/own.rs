@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::facts::{Alarm, DiskSpace, Health, NodeFacts, Role};
@@ -14,6 +13,7 @@ use super::survey::{EXPIRES_SOON_SECONDS, Notes};
 use super::{checks, permissions};
 use crate::member::monitor::alarm_name;
 use kat_core::engine::Space;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::AlarmMember;
 use kat_wire::api::{Tls, Transport};
 

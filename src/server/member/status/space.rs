@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::facts::{LargePrefix, NodeFacts};
 use super::survey::Notes;
 use kat_core::store::{Reader, Sizes, Usage, key_text};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::AlarmType;
 use kat_proto::units::size;
 use kat_wire::api::{Load, Writer};

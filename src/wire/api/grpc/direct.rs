@@ -22,6 +22,7 @@ use crate::api::services::kv_call::{KvCall, Reserved};
 use crate::api::services::listing::Listing;
 use crate::api::services::txn_size;
 use kat_core::store::RangeRows;
+use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// One call, once its message has arrived.
@@ -92,8 +93,8 @@ impl Services {
                 Direct::Put => call.put().await,
                 Direct::Range => call.range().await,
                 // Boxed, because they need more memory than the others, which all calls would take.
-                Direct::Txn => Box::pin(call.txn()).await,
-                Direct::DeleteRange => Box::pin(call.delete_range()).await,
+                Direct::Txn => boxed(call.txn()).await,
+                Direct::DeleteRange => boxed(call.delete_range()).await,
             }
         }
         .await;

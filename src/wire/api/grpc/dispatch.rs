@@ -30,6 +30,7 @@ use crate::api::memory::unsent::Unsent;
 use crate::api::methods::{Direct, Kind, Method};
 use crate::api::metrics::calls::Found;
 use crate::api::status::{self, Refusal};
+use kat_core::tasks::boxed;
 
 const GRPC_STATUS: &str = "grpc-status";
 
@@ -112,14 +113,14 @@ impl Dispatcher {
                     let work =
                         self.services.call_directly(direct, request, start, has_budget, from);
                     // In a box of its own: otherwise each call copies kilobytes several times.
-                    let work = Box::pin(work);
+                    let work = boxed(work);
                     self.unary(open, work, start, call_options.timeout).await
                 }
-                None => Box::pin(self.tonic_unary(open, *request, start, call_options)).await,
+                None => boxed(self.tonic_unary(open, *request, start, call_options)).await,
             };
         }
         let tally = self.add_tally(&mut request, method, Instant::now());
-        let stream = Box::pin(self.stream(
+        let stream = boxed(self.stream(
             open,
             self.tonic_request(*request, method.kind),
             call_options,
@@ -309,11 +310,10 @@ struct CallOptions {
 impl Services {
     /// Calls a tonic service.
     async fn call(&self, method: &Method, request: http::Request<RequestBody>) -> GrpcResponse {
-        let Some(server) = self.servers.get(method.names().0) else {
+        let Some(handler) = self.handlers.get(method) else {
             return status::unknown(method.path.path(), false).into_http();
         };
-        let Ok(response) = server(request).await;
-        response::of_tonic(response)
+        response::of_tonic(handler.call(request, self.member.message_bytes_max()).await)
     }
 
     /// Collects the one message of a unary response from tonic, so that its memory is

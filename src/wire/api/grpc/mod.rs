@@ -2,7 +2,7 @@
 //!
 //! The dispatcher (`dispatch.rs`) checks the headers (`metadata.rs`), counts the call, and
 //! hands it to its service. The four most frequent methods are served without tonic
-//! (`direct.rs`), all others by tonic (`services.rs`).
+//! (`direct.rs`), all others by tonic (`services.rs`, `handlers.rs`).
 //!
 //! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses.
 //! - `inbound.rs` counts the bytes of requests that a call has not read.
@@ -14,6 +14,7 @@ pub(super) mod byte_counter;
 pub(super) mod counted_body;
 pub(super) mod direct;
 pub(super) mod dispatch;
+pub(super) mod handlers;
 pub(super) mod inbound;
 pub(super) mod metadata;
 pub(super) mod request;

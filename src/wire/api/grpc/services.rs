@@ -1,21 +1,17 @@
 //! [`Services`]: the gRPC services of a member, as tonic serves them.
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Semaphore;
-use tonic::codec::CompressionEncoding::Gzip;
-use tonic::codegen::{BoxFuture, Service};
-use tonic::server::NamedService;
 
 use crate::api::certificates::ClientCertificates;
-use crate::api::grpc::request::RequestBody;
+use crate::api::grpc::handlers::{self, Handlers};
 use crate::api::load::window::Load;
 use crate::api::member::Member;
 use crate::api::memory::budget::Budget;
 use crate::api::memory::unsent::Total;
+use crate::api::methods::METHODS;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::Options;
 use crate::api::services::auth::AuthService;
@@ -31,24 +27,23 @@ use crate::api::services::query::QueryService;
 use crate::api::services::watch::WatchService;
 use crate::transport::Transport;
 use kat_core::replica::Replica;
-use kat_proto::etcdserverpb::auth_server::AuthServer;
-use kat_proto::etcdserverpb::cluster_server::ClusterServer;
-use kat_proto::etcdserverpb::kv_server::KvServer;
-use kat_proto::etcdserverpb::lease_server::LeaseServer;
-use kat_proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use kat_proto::etcdserverpb::watch_server::WatchServer;
-use kat_proto::health::health_server::HealthServer;
-use kat_proto::kat::migration::migration_server::MigrationServer;
-use kat_proto::kat::query::query_server::QueryServer;
-use kat_proto::v3electionpb::election_server::ElectionServer;
-use kat_proto::v3lockpb::lock_server::LockServer;
+use kat_proto::etcdserverpb::auth_server;
+use kat_proto::etcdserverpb::cluster_server;
+use kat_proto::etcdserverpb::kv_server;
+use kat_proto::etcdserverpb::lease_server;
+use kat_proto::etcdserverpb::maintenance_server;
+use kat_proto::etcdserverpb::watch_server;
+use kat_proto::health::health_server;
+use kat_proto::kat::migration::migration_server;
+use kat_proto::kat::query::query_server;
+use kat_proto::v3electionpb::election_server;
+use kat_proto::v3lockpb::lock_server;
 
 /// The services of one member.
 pub(crate) struct Services {
     pub(crate) member: Arc<Member>,
     pub(crate) keys: Arc<KvService>,
-    /// The servers of tonic, by the full name of their service.
-    pub(crate) servers: BTreeMap<&'static str, Box<Server>>,
+    pub(crate) handlers: Handlers,
     /// Limits the open calls of the JSON gateway, as HTTP/2 does for other clients.
     pub(crate) gateway_calls: Arc<Semaphore>,
     /// The unsent bytes of all connections.
@@ -59,29 +54,70 @@ pub(crate) struct Services {
     pub(crate) load: Arc<Load>,
 }
 
-type Server = dyn Fn(http::Request<RequestBody>) -> Reply + Send + Sync;
-type Reply = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
-
-/// Returns the name of a tonic server, and a function that calls it.
-fn entry<S>(server: S) -> (&'static str, Box<Server>)
-where
-    S: Service<http::Request<RequestBody>, Future = Reply>,
-    S: NamedService + Clone + Send + Sync + 'static,
-{
-    (S::NAME, Box::new(move |request| server.clone().call(request)))
+/// Makes the table of handlers from each service's trait, value, and methods by their kind.
+macro_rules! handlers {
+    ($($module:ident::$trait:ident = $service:expr => { $($kind:ident: $($name:ident)*;)* })*) => {{
+        let mut all = Handlers::default();
+        $(
+            let service = $service;
+            $($(
+                let it = Arc::clone(&service);
+                let it = handlers::$kind(it, |it, request| $module::$trait::$name(it, request));
+                all.add($module::SERVICE_NAME, stringify!($name), it);
+            )*)*
+        )*
+        all
+    }};
 }
 
-/// Makes the table of tonic servers, with the limits that all services have.
-macro_rules! servers {
-    ($bytes_max:expr, $($server:expr,)*) => {
-        BTreeMap::from([$(entry(
-            $server
-                .max_decoding_message_size($bytes_max)
-                .max_encoding_message_size(usize::MAX)
-                .accept_compressed(Gzip)
-                .send_compressed(Gzip),
-        )),*])
+fn all_handlers(member: &Arc<Member>, keys: &Arc<KvService>) -> Handlers {
+    let shared = || Arc::clone(member);
+    let all = handlers! {
+        kv_server::Kv = Arc::clone(keys) => {
+            unary: range put delete_range txn compact;
+            server_streaming: range_stream;
+        }
+        watch_server::Watch = Arc::new(WatchService::new(shared())) => {
+            streaming: watch;
+        }
+        lease_server::Lease = Arc::new(LeaseService::new(shared())) => {
+            unary: lease_grant lease_revoke lease_time_to_live lease_leases;
+            streaming: lease_keep_alive;
+        }
+        cluster_server::Cluster = Arc::new(ClusterService::new(shared())) => {
+            unary: member_add member_remove member_update member_list member_promote;
+        }
+        maintenance_server::Maintenance = Arc::new(MaintenanceService::new(shared())) => {
+            unary: alarm status defragment hash hash_kv move_leader downgrade;
+            server_streaming: snapshot;
+        }
+        auth_server::Auth = Arc::new(AuthService::new(shared())) => {
+            unary: auth_enable auth_disable auth_status authenticate user_add user_get user_list
+                user_delete user_change_password user_grant_role user_revoke_role role_add role_get
+                role_list role_delete role_grant_permission role_revoke_permission;
+        }
+        lock_server::Lock = Arc::new(LockService::new(shared(), Arc::clone(keys))) => {
+            unary: lock unlock;
+        }
+        election_server::Election = Arc::new(ElectionService::new(shared(), Arc::clone(keys))) => {
+            unary: campaign proclaim leader resign;
+            server_streaming: observe;
+        }
+        migration_server::Migration = Arc::new(MigrationService(shared())) => {
+            unary: finish;
+        }
+        query_server::Query = Arc::new(QueryService(shared())) => {
+            unary: ask;
+        }
+        health_server::Health = Arc::new(HealthService::new(member)) => {
+            unary: check list;
+            server_streaming: watch;
+        }
     };
+    for method in METHODS.iter() {
+        assert!(all.get(method).is_some(), "{} is missing from `all_handlers`", method.path);
+    }
+    all
 }
 
 impl Services {
@@ -105,27 +141,13 @@ impl Services {
             slow_lines,
         });
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);
-        let shared = || Arc::clone(&member);
-        let keys = Arc::new(KvService::new(shared()));
+        let keys = Arc::new(KvService::new(Arc::clone(&member)));
         Services {
             unsent,
             certificates: ClientCertificates::default(),
             load: Arc::new(Load::new(Instant::now())),
             gateway_calls: Arc::new(Semaphore::new(streams_max.min(Semaphore::MAX_PERMITS))),
-            servers: servers!(
-                member.message_bytes_max(),
-                KvServer::from_arc(Arc::clone(&keys)),
-                WatchServer::new(WatchService::new(shared())),
-                LeaseServer::new(LeaseService::new(shared())),
-                ClusterServer::new(ClusterService::new(shared())),
-                MaintenanceServer::new(MaintenanceService::new(shared())),
-                AuthServer::new(AuthService::new(shared())),
-                LockServer::new(LockService::new(shared(), Arc::clone(&keys))),
-                ElectionServer::new(ElectionService::new(shared(), Arc::clone(&keys))),
-                MigrationServer::new(MigrationService(shared())),
-                QueryServer::new(QueryService(shared())),
-                HealthServer::new(HealthService::new(&member)),
-            ),
+            handlers: all_handlers(&member, &keys),
             keys,
             member,
         }

@@ -16,7 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::{self, Builder};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -41,11 +41,13 @@ use crate::api::memory::chunks::CHUNK_BYTES;
 use crate::api::memory::intake::{self, CONNECTION_WINDOW_BYTES, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
-use crate::net::channel::WINDOW_BYTES;
+use crate::net::channel::{WINDOW_BYTES, lazy_channel};
 use crate::net::filter::{Filter, Filtered};
 use crate::net::respond::refuse;
 use kat_core::budget;
 use kat_core::replica::{Flow, Meter};
+use kat_core::tasks::boxed;
+use kat_net::io::AnyIo;
 
 /// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -210,7 +212,7 @@ impl Connection {
             Err(status) => return count(&self.unsent, status.into_http()),
         }
         // Boxed, so that a request that waits above takes less memory.
-        let response = Box::pin(async {
+        let response = boxed(async {
             if is_call {
                 return self.dispatcher.respond(request).await;
             }
@@ -219,7 +221,7 @@ impl Connection {
             }
             // In a box of its own, or every call would take as much memory as an HTTP request.
             let page = self.shared.routes.respond(*request, &self.gateway, &self.client);
-            Box::pin(page).await
+            boxed(page).await
         });
         let mut response = count(&self.unsent, response.await);
         if is_call {
@@ -259,16 +261,14 @@ impl Connection {
 }
 
 /// Serves a connection until it closes, or until one second after `stop`. It runs for a [`Meter`].
-pub(crate) async fn serve<I>(
+pub(crate) async fn serve(
     shared: Arc<Shared>,
-    io: I,
+    io: Box<dyn AnyIo>,
     slot: Option<Arc<ClientSlot>>,
     client: ClientInfo,
     protocols: Protocols,
     stop: CancellationToken,
-) where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) {
     let is_secured = client.is_secured;
     let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
@@ -370,21 +370,21 @@ pub(crate) fn channel_to(
     find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
 ) -> Channel {
-    let connector = tower::service_fn(move |_uri: http::Uri| {
+    let connector = Box::new(move || {
         let Some((shared, stop)) = find() else {
             let stopped =
                 io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
-            return std::future::ready(Err(stopped));
+            return boxed(std::future::ready(Err(stopped)));
         };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
-        let connection = serve(shared, ours, None, client.clone(), Protocols::All, stop);
-        tokio::spawn(Meter::default().scope(connection));
-        std::future::ready(Ok(TokioIo::new(theirs)))
+        let connection = serve(shared, Box::new(ours), None, client.clone(), Protocols::All, stop);
+        tokio::spawn(boxed(Meter::default().scope(connection)));
+        boxed(std::future::ready(Ok(Box::new(theirs) as Box<dyn AnyIo>)))
     });
-    Endpoint::from_static("http://in-memory")
+    let builder = Endpoint::from_static("http://in-memory")
         .initial_connection_window_size(WINDOW_BYTES)
-        .http2_max_local_error_reset_streams(None)
-        .connect_with_connector_lazy(connector)
+        .http2_max_local_error_reset_streams(None);
+    lazy_channel(&builder, connector)
 }
 
 /// Counts the bytes that a connection receives, and notes whether it has sent any.

@@ -27,9 +27,6 @@ pub(crate) async fn serve(
     let client = plain(&accepted);
     let protocols = config.protocols;
     match (accepted, &config.tls) {
-        (Accepted::Tcp(stream), None) => {
-            connection::serve(shared, stream, slot, client, protocols, stop).await;
-        }
         (accepted, None) => {
             connection::serve(shared, accepted.into_any(), slot, client, protocols, stop).await;
         }

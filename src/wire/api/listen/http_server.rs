@@ -28,6 +28,7 @@ use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
 use crate::net::filter::Filtered;
+use kat_core::tasks::boxed;
 
 /// HTTP/2 streams of a connection: an HTTP client has a few requests open at once.
 const STREAMS_MAX: u32 = 16;
@@ -85,10 +86,10 @@ async fn serve(
         let held = Held { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
         let serving =
             serve_connection(routes.clone(), accepted, config.clone(), stop, limits, held);
-        connections.spawn(async move {
+        connections.spawn(boxed(async move {
             serving.await;
             drop(slot);
-        });
+        }));
         Ok(())
     };
     listener.accept_all(stop, || open.acquire(), spawn).await;

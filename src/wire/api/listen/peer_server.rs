@@ -29,6 +29,7 @@ use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
 use crate::net::io::AnyIo;
 use crate::net::tls::Revoked;
+use kat_core::tasks::boxed;
 
 /// How long a connection may have no request. Members reuse theirs within three seconds.
 const UNUSED_MAX: Duration = Duration::from_secs(10);
@@ -71,7 +72,7 @@ async fn serve_some(
         let (routes, config, usage) =
             (routes.clone(), config.clone(), Usage::new(&unused, CancellationToken::new()));
         let (runtime, served) = (runtime.clone(), connections.clone());
-        connections.spawn(async move {
+        connections.spawn(boxed(async move {
             let identified = tokio::select! {
                 identified = identify(accepted, &config) => identified,
                 () = usage.ended(UNUSED_MAX) => None,
@@ -82,8 +83,8 @@ async fn serve_some(
                 serve_connection(routes, identified, usage, stop).await;
                 drop(slot);
             };
-            served.spawn_on(serving, &runtime);
-        });
+            served.spawn_on(boxed(serving), &runtime);
+        }));
         Ok(())
     };
     listener.accept_all(stop, || limit.acquire(), spawn).await;

@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::listen::listener::Accepted;
 use kat_core::replica::Meter;
+use kat_core::tasks::boxed;
 
 /// More threads than this were no faster; the store has its own.
 const WORKERS_MAX: usize = 8;
@@ -64,7 +65,9 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.workers.iter().for_each(|worker| drop(worker.spawn(Meter::default().scope(task()))));
+        self.workers
+            .iter()
+            .for_each(|worker| drop(worker.spawn(boxed(Meter::default().scope(task())))));
     }
 
     /// Serves a connection on the next thread, in turns.
@@ -85,7 +88,7 @@ impl Workers {
                 Err(error) => tracing::debug!(%error, "a connection failed before it was served"),
             }
         };
-        connections.spawn_on(Meter::default().scope(connection), &self.workers[turn]);
+        connections.spawn_on(boxed(Meter::default().scope(connection)), &self.workers[turn]);
         Ok(())
     }
 }

@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 
 use crate::api::services::queue::{Position, Queue, is_created_at, is_modified_at};
 use crate::api::status;
+use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::mvccpb::KeyValue;
 
@@ -100,7 +101,7 @@ impl Contender {
 impl Drop for Contender {
     fn drop(&mut self) {
         if let (Some(state), Ok(runtime)) = (self.end(), Handle::try_current()) {
-            runtime.spawn(state.clean_up());
+            runtime.spawn(boxed(state.clean_up()));
         }
     }
 }

@@ -22,6 +22,7 @@ use crate::api::memory::budget::Share;
 use kat_core::budget;
 use kat_core::replica::{Flow, Lane, Meter, Ticket};
 use kat_core::store::Reader;
+use kat_core::tasks::spawn_blocking;
 
 /// How long a read runs before it needs a turn, and how long a turn is.
 const TURN: Duration = Duration::from_millis(10);
@@ -75,7 +76,7 @@ pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
     let task = tokio::spawn(flow.scope(async move {
         let memory = memory.await;
         let running = RUNNING.enter(flow, 1).await;
-        tokio::task::spawn_blocking(payer.wrap(move || (work(memory), running).0)).await
+        spawn_blocking(payer.wrap(move || (work(memory), running).0)).await
     }));
     let done = AbortOnDropHandle::new(task).await.flatten();
     done.map_err(|error| Status::internal(format!("a response was aborted: {error}")))?

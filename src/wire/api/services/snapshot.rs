@@ -25,6 +25,7 @@ use crate::api::status;
 use crate::net::chunked::Chunked;
 use kat_core::budget;
 use kat_core::replica::Meter;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
 /// The size of a piece, as in etcd.
@@ -88,7 +89,7 @@ impl Snapshots {
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
         let (held, meter) = (hold(), Meter::current());
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             meter.run(|| send(&member, version, &out));
             drop((held, room));
         });

@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 use crate::net::channel::{connect_to, with_scheme};
 use crate::net::tls::ClientTls;
 use kat_core::refusals::NOT_FOR_LEARNER;
+use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_client::KvClient;
 use kat_proto::report::causes;
@@ -140,7 +141,7 @@ impl Backends {
                 let health = Health { state: State::Unknown, since: Instant::now(), left };
                 let backend = Arc::new(Backend { url: url.clone(), health: Mutex::new(health) });
                 let probing = keep_probing(Arc::downgrade(self), Prober::new(self, &backend));
-                all.push((backend, AbortOnDropHandle::new(tokio::spawn(probing))));
+                all.push((backend, AbortOnDropHandle::new(tokio::spawn(boxed(probing)))));
             }
         }
         kept != before || kept != all.len()

@@ -30,6 +30,7 @@ use crate::transport::refused::Refused;
 use crate::transport::transport::Transport;
 use kat_core::replica::stock::SNAP_BYTES_MAX;
 use kat_core::replica::{Received, Replica, Status};
+use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 use kat_proto::units;
@@ -229,7 +230,7 @@ impl Download {
             true => import_database(&replica, message, stream),
             false => replica.import(message, stream).map_err(io::Error::other),
         };
-        let received = tokio::task::spawn_blocking(import).await??;
+        let received = spawn_blocking(import).await??;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
             "incoming-snapshot-index" = index,
@@ -241,7 +242,7 @@ impl Download {
         if let Err(refused) = decision {
             tracing::info!("the received snapshot is not needed: this member has its entries");
             let replica = local.replica.clone();
-            tokio::task::spawn_blocking(move || replica.discard(*refused)).await?;
+            spawn_blocking(move || replica.discard(*refused)).await?;
         }
         Ok(())
     }

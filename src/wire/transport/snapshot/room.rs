@@ -11,6 +11,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use crate::transport::refused::Refused;
+use kat_core::tasks::spawn_blocking;
 use kat_proto::units;
 
 /// Limits of the space that stays free for rows which the engine has not written yet, and for the
@@ -68,7 +69,7 @@ impl Room {
             if least <= free() {
                 break;
             }
-            let freeing = tokio::task::spawn_blocking(move || free_space(needed));
+            let freeing = spawn_blocking(move || free_space(needed));
             tokio::time::timeout(FREE_WITHIN, freeing).await.ok();
         }
         let free = free();

@@ -1,0 +1,204 @@
+//! [`Handlers`]: connects each gRPC method to the function of its service, through tonic.
+//!
+//! tonic's generated servers do the same, but compile its framing and compression for each message
+//! type. Here all unary methods share one copy, which passes messages without their types.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use futures::future::BoxFuture;
+use futures::{Stream, TryFutureExt as _};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codec::CompressionEncoding::Gzip;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::Grpc;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+
+use crate::api::grpc::request::RequestBody;
+use crate::api::methods::{METHODS, Method};
+use kat_core::tasks::boxed;
+
+/// The future that a method of a service returns.
+type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
+
+/// A method of a service `S`, with its request and response.
+type Function<S, T, U> = for<'a> fn(&'a S, Request<T>) -> Reply<'a, U>;
+
+/// Serves the calls of one method.
+pub(crate) trait Handler: Send + Sync {
+    /// Serves a call whose request messages may each have `bytes_max`.
+    fn call(
+        &self,
+        request: http::Request<RequestBody>,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, http::Response<Body>>;
+}
+
+/// The handlers of a member, by the path of their method.
+#[derive(Default)]
+pub(crate) struct Handlers(BTreeMap<&'static str, Box<dyn Handler>>);
+
+impl Handlers {
+    /// Adds the handler of a method, which is named as its Rust function is.
+    pub(super) fn add(&mut self, service: &str, function: &str, handler: Box<dyn Handler>) {
+        let name = function.replace('_', "");
+        let is_named =
+            |it: &&Method| it.names().0 == service && it.names().1.eq_ignore_ascii_case(&name);
+        let method =
+            METHODS.iter().find(is_named).expect("the function is generated from a method");
+        self.0.insert(method.path.path(), handler);
+    }
+
+    pub(super) fn get(&self, method: &Method) -> Option<&dyn Handler> {
+        self.0.get(method.path.path()).map(|handler| &**handler)
+    }
+}
+
+/// Returns the handler of a method with one request and one response.
+pub(super) fn unary<S, T, U>(service: Arc<S>, function: Function<S, T, U>) -> Box<dyn Handler>
+where
+    S: Send + Sync + 'static,
+    T: Message + Default + 'static,
+    U: Message + 'static,
+{
+    Box::new(Unary(Box::new((service, function))))
+}
+
+struct Unary(Box<dyn UnaryFunction>);
+
+/// The part of a unary method that depends on its message types.
+trait UnaryFunction: Send + Sync {
+    fn call(&self, request: Request<Bytes>) -> Result<Reply<'_, Box<dyn AnyMessage>>, Status>;
+}
+
+impl<S, T, U> UnaryFunction for (Arc<S>, Function<S, T, U>)
+where
+    S: Send + Sync,
+    T: Message + Default,
+    U: Message + 'static,
+{
+    fn call(&self, request: Request<Bytes>) -> Result<Reply<'_, Box<dyn AnyMessage>>, Status> {
+        let (metadata, extensions, bytes) = request.into_parts();
+        let message = T::decode(bytes).map_err(|why| Status::internal(why.to_string()))?;
+        let reply = self.1(&self.0, Request::from_parts(metadata, extensions, message));
+        Ok(boxed(reply.map_ok(|response| response.map(|it| Box::new(it) as Box<dyn AnyMessage>))))
+    }
+}
+
+impl Handler for Unary {
+    fn call(
+        &self,
+        request: http::Request<RequestBody>,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, http::Response<Body>> {
+        boxed(async move {
+            let service = service_fn(|request| boxed(async move { self.0.call(request)?.await }));
+            grpc(AnyCodec, bytes_max).unary(service, request).await
+        })
+    }
+}
+
+/// Defines the handler of one kind of stream. `$serve` is the method of tonic for that kind.
+macro_rules! stream_handler {
+    ($name:ident, $serve:ident, $input:ty) => {
+        struct $name<S, T, R>(Arc<S>, Function<S, $input, R>);
+
+        /// Returns the handler of a method that responds with a stream.
+        pub(super) fn $serve<S, T, U, R>(
+            service: Arc<S>,
+            function: Function<S, $input, R>,
+        ) -> Box<dyn Handler>
+        where
+            S: Send + Sync + 'static,
+            T: Message + Default + 'static,
+            U: Message + 'static,
+            R: Stream<Item = Result<U, Status>> + Send + 'static,
+        {
+            Box::new($name(service, function))
+        }
+
+        impl<S, T, U, R> Handler for $name<S, T, R>
+        where
+            S: Send + Sync,
+            T: Message + Default + 'static,
+            U: Message + 'static,
+            R: Stream<Item = Result<U, Status>> + Send + 'static,
+        {
+            fn call(
+                &self,
+                request: http::Request<RequestBody>,
+                bytes_max: usize,
+            ) -> BoxFuture<'_, http::Response<Body>> {
+                boxed(async move {
+                    let service = service_fn(|request| self.1(&self.0, request));
+                    grpc(ProstCodec::<U, T>::default(), bytes_max).$serve(service, request).await
+                })
+            }
+        }
+    };
+}
+
+stream_handler!(ServerStream, server_streaming, T);
+stream_handler!(BidiStream, streaming, Streaming<T>);
+
+/// Returns tonic's server side of a call, with the settings that all methods have.
+fn grpc<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
+    Grpc::new(codec)
+        .max_decoding_message_size(bytes_max)
+        .max_encoding_message_size(usize::MAX)
+        .accept_compressed(Gzip)
+        .send_compressed(Gzip)
+}
+
+/// A response that is not encoded yet: a large one is encoded on another thread.
+trait AnyMessage: Send {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
+}
+
+impl<M: Message> AnyMessage for M {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
+        buffer.reserve(self.encoded_len());
+        self.encode_raw(buffer);
+    }
+}
+
+/// Leaves requests as bytes, and encodes responses of any type.
+struct AnyCodec;
+
+impl Codec for AnyCodec {
+    type Encode = Box<dyn AnyMessage>;
+    type Decode = Bytes;
+    type Encoder = AnyCodec;
+    type Decoder = AnyCodec;
+
+    fn encoder(&mut self) -> AnyCodec {
+        AnyCodec
+    }
+
+    fn decoder(&mut self) -> AnyCodec {
+        AnyCodec
+    }
+}
+
+impl Encoder for AnyCodec {
+    type Item = Box<dyn AnyMessage>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        (*message).encode_to(buffer);
+        Ok(())
+    }
+}
+
+impl Decoder for AnyCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
