@@ -73,6 +73,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
         "tokio",
         &[
             "src/main.rs",
+            "src/core/tasks.rs",
             "src/archive/bucket/",
             "src/archive/tests/",
             "src/upkeep/",
