@@ -214,7 +214,7 @@ fn said(status: &Status) -> String {
     let mut said = status.message().to_owned();
     for cause in causes(status).skip(1) {
         let words = cause.to_string();
-        if !said.contains(&words) {
+        if !said.contains(&words) && !said.ends_with(CERTIFICATE_REFUSED) {
             said = format!("{said}: {words}");
         }
     }

@@ -180,7 +180,7 @@ impl EtcdStore {
     }
 
     /// Takes the lock of [`EtcdStore::lock`] if it is free, and otherwise returns `None`. It fails
-    /// instead of waiting for an unavailable store.
+    /// instead of waiting for an unavailable store, and makes up to five requests.
     pub async fn try_lock(&self, name: &str, ttl_seconds: i64) -> Result<Option<Lock>> {
         let held = self.election(name).try_win(ttl_seconds).await?;
         Ok(held.map(|held| Lock { lost: held.lost.clone(), held: Elected(held) }))

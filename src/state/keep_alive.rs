@@ -34,9 +34,9 @@ const LATE_AFTER: Duration = Duration::from_millis(100);
 /// The keep-alive streams of one endpoint.
 pub(crate) struct KeepAliveStreams {
     /// The connection of the first stream. The grant of the lease has usually made it.
-    calls: Channel,
+    leases: Channel,
     dial: Dialer,
-    /// The first entry is the stream on `calls`.
+    /// The first entry is the stream on `leases`.
     streams: Mutex<Vec<Weak<SharedStream>>>,
 }
 
@@ -66,8 +66,8 @@ struct Renewal {
 type Acknowledgement = oneshot::Receiver<Result<Duration, Status>>;
 
 impl KeepAliveStreams {
-    pub(crate) fn new(calls: Channel, dial: Dialer) -> KeepAliveStreams {
-        KeepAliveStreams { calls, dial, streams: Mutex::new(vec![Weak::new()]) }
+    pub(crate) fn new(leases: Channel, dial: Dialer) -> KeepAliveStreams {
+        KeepAliveStreams { leases, dial, streams: Mutex::new(vec![Weak::new()]) }
     }
 }
 
@@ -96,7 +96,7 @@ impl Renewer {
             }
             (at.dial.plain(), (1..).find(|at| !streams.get(*at).is_some_and(is_open))?)
         } else {
-            (at.calls.clone(), 0)
+            (at.leases.clone(), 0)
         };
         let (stream, count) = (SharedStream::open(channel, token, &self.scope), streams.len());
         streams.resize(count.max(place + 1), Weak::new());

@@ -30,6 +30,9 @@ const NO_ID: i64 = -1;
 /// The cancelled watchers, beyond the number of open ones, that end a stream of [`Group::Resumed`].
 const CANCELLED_MAX: usize = 8;
 
+/// The most streams on one connection. A further stream gets a new connection.
+const STREAMS_MAX: usize = 32;
+
 /// The watchers that share a stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Group {
@@ -53,9 +56,9 @@ pub(crate) struct Multiplexer {
 
 struct State {
     channel: Channel,
-    /// The stream for new watchers. A stream ends with its last watcher.
-    stream: Option<WeakUnboundedSender<Command>>,
-    /// The auth token with which that stream began.
+    /// The streams of `channel`. New watchers use the last one; each ends with its last watcher.
+    streams: Vec<WeakUnboundedSender<Command>>,
+    /// The auth token with which the last stream began.
     token: Option<HeaderValue>,
     next_id: i64,
 }
@@ -77,24 +80,23 @@ enum Command {
 
 impl Multiplexer {
     pub(crate) fn new(dial: Dialer, group: Group) -> Multiplexer {
-        let state =
-            State { channel: dial.monitored(), stream: None, token: None, next_id: ID_FIRST };
+        let state = State {
+            channel: dial.monitored(),
+            streams: Vec::new(),
+            token: None,
+            next_id: ID_FIRST,
+        };
         Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
     }
 
     /// Requests a watcher. Its first response confirms or refuses it.
     pub(crate) fn watch(&self, request: WatchCreateRequest, token: Option<HeaderValue>) -> Watcher {
         let mut state = self.state.lock();
-        let open = state.stream.as_ref().and_then(WeakUnboundedSender::upgrade);
+        let open = state.streams.last().and_then(WeakUnboundedSender::upgrade);
         let commands = match open.filter(|stream| !stream.is_closed()) {
             Some(stream) if state.token == token => stream,
-            // A stream with an old token keeps its watchers, but gets no new ones. It also keeps
-            // its connection, so that such streams never add up to the server's limit.
-            Some(_) => {
-                state.channel = self.dial.monitored();
-                self.open(&mut state, token)
-            }
-            None => self.open(&mut state, token),
+            // A stream with an old token keeps its watchers, but gets no new ones.
+            _ => self.open(&mut state, token),
         };
         state.next_id += 1;
         let (id, (recipient, responses)) = (state.next_id, mpsc::unbounded_channel());
@@ -105,6 +107,10 @@ impl Multiplexer {
     }
 
     fn open(&self, state: &mut State, token: Option<HeaderValue>) -> UnboundedSender<Command> {
+        state.streams.retain(|stream| stream.strong_count() > 0);
+        if STREAMS_MAX <= state.streams.len() {
+            (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
+        }
         let (requests, responses) = duplex::watch(state.channel.clone(), token.clone());
         let (commands, received) = mpsc::unbounded_channel();
         let (unsent, unconfirmed, watchers, server_ids, awaiting_progress) = Default::default();
@@ -122,7 +128,8 @@ impl Multiplexer {
             awaiting_progress,
         };
         tokio::spawn(stream.run(received, responses));
-        (state.stream, state.token) = (Some(commands.downgrade()), token);
+        state.streams.push(commands.downgrade());
+        state.token = token;
         commands
     }
 }

@@ -1,6 +1,7 @@
 //! [`Route`]: the connections and the shared streams of one endpoint.
 //!
-//! Watches have connections of their own, so that events never delay a response or a keep-alive.
+//! Keys, leases and watches have separate connections, so that neither events nor large values
+//! delay a keep-alive.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -58,7 +59,9 @@ impl Route {
     ) -> Route {
         let (calls, traffic) = (dial.monitored(), Arc::<Traffic>::default());
         let metered = client_over(metered(service(calls.clone(), login.clone()), &traffic));
+        let leases = dial.monitored();
         Route {
+            lease: client_over(service(leases.clone(), login.clone())).lease_client(),
             name,
             index,
             auth: client(&calls).auth_client(),
@@ -66,10 +69,9 @@ impl Route {
             traffic,
             watches: [Group::Watches, Group::Views, Group::Resumed]
                 .map(|it| Multiplexer::new(dial.clone(), it)),
-            keep_alives: KeepAliveStreams::new(calls, dial),
+            keep_alives: KeepAliveStreams::new(leases, dial),
             // As in etcd's own client, a response may be of any size.
             kv: metered.kv_client().max_decoding_message_size(usize::MAX),
-            lease: metered.lease_client(),
             login,
         }
     }

@@ -20,7 +20,9 @@ fn three_endpoints(rig: &Rig) -> EtcdStore {
 everywhere!(a_response_may_take_more_than_a_share_of_the_timeout);
 async fn a_response_may_take_more_than_a_share_of_the_timeout(rig: &mut Rig) {
     let state = three_endpoints(rig);
-    let _connected = state.view("").await.unwrap();
+    let connect =
+        tokio::try_join!(state.get("a"), state.watch("a", Revision(0)), state.session(FOREVER));
+    let _connected = connect.unwrap();
     rig.proxies.iter().for_each(|proxy| proxy.delay_responses(Duration::from_secs(3)));
     let (watch, session) = (state.watch("a", Revision(0)), state.session(FOREVER));
     let (written, ..) =
