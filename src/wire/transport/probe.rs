@@ -24,6 +24,12 @@ const NEAR: Duration = Duration::from_millis(5);
 /// need clocks that agree, raft does not.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
+/// Returns the next value of the smoothed round trip, which begins at zero. A probe has the weight
+/// 1/8, as in TCP and in etcd, whose alerts would otherwise fire for one retransmitted packet.
+fn smooth(smoothed: Duration, round_trip: Duration) -> Duration {
+    (smoothed * 7 + round_trip) / 8
+}
+
 /// What a member answers.
 #[derive(Deserialize)]
 struct Health {
@@ -37,7 +43,7 @@ struct Health {
 pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) {
     let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
-    let mut was_apart = false;
+    let (mut was_apart, mut smoothed) = (false, Duration::ZERO);
     loop {
         let probed = probe_once(&local, &urls).await;
         let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
@@ -49,8 +55,10 @@ pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) 
         local.replica.on_probed(member, shortest);
         match probed {
             Ok((round_trip, drift)) => {
-                seconds.observe(round_trip.as_secs_f64());
-                let is_apart = drift > CLOCK_DRIFT_MAX;
+                smoothed = smooth(smoothed, round_trip);
+                seconds.observe(smoothed.as_secs_f64());
+                // The member may have read its clock at any time during the round trip.
+                let is_apart = drift > CLOCK_DRIFT_MAX + round_trip / 2;
                 if is_apart && !was_apart {
                     let (drift, rtt) = (format!("{drift:.1?}"), format!("{round_trip:.1?}"));
                     tracing::warn!(
@@ -86,4 +94,26 @@ async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duratio
     let here = Timestamp::now() - round_trip / 2;
     let there: Timestamp = health.now.parse().map_err(io::Error::other)?;
     Ok((round_trip, here.duration_since(there).unsigned_abs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the highest recorded value after probes of so many milliseconds.
+    fn highest(millis: &[u64]) -> Duration {
+        let recorded = millis.iter().scan(Duration::ZERO, |smoothed, millis| {
+            *smoothed = smooth(*smoothed, Duration::from_millis(*millis));
+            Some(*smoothed)
+        });
+        recorded.max().unwrap()
+    }
+
+    #[test]
+    fn a_slow_link_reaches_the_threshold_of_etcds_alert_and_one_slow_probe_does_not() {
+        // The threshold of 150 ms is in the bucket that begins here.
+        let bucket = Duration::from_micros(102_400);
+        assert!(highest(&[1, 1, 700, 1]) < bucket && highest(&[700, 1, 1]) < bucket);
+        assert!(highest(&[200; 15]) > Duration::from_millis(150));
+    }
 }
