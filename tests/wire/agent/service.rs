@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -153,6 +154,21 @@ fn a_user_beside_the_service_makes_no_second_node() {
     assert!(exit == Some(3) && said.contains("Next       kat-agent run\n"), "{said}");
     let said = machine.run("kat-agent status || test $? = 3");
     assert!(said.contains("Next       systemctl restart kat-agent\n"), "{said}");
+}
+
+#[test]
+fn the_units_need_no_program_but_kat_and_the_shell() {
+    let units = unit("kat-agent.service") + &unit("etcd.service");
+    for line in units.lines().filter(|line| line.starts_with("Exec")) {
+        let program = line.split(['=', ' ']).nth(1).unwrap();
+        assert!([INSTALLED, "/bin/sh"].contains(&program), "{line}");
+    }
+    let mut service = Command::new("sleep").arg("30").spawn().unwrap();
+    let reload = words(&units, "ExecReload").join(" ");
+    let reload = shlex::split(&reload.replace("${MAINPID}", &service.id().to_string())).unwrap();
+    let status = Command::new(&reload[0]).args(&reload[1..]).env("PATH", "/nowhere").status();
+    assert_eq!(service.wait().unwrap().signal(), Some(signal_hook::consts::SIGHUP));
+    assert!(status.unwrap().success());
 }
 
 #[test]
