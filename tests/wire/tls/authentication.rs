@@ -152,18 +152,34 @@ fn the_common_name_is_the_user() {
     });
 }
 
+/// Makes the clients `good` and `bad`, and a list that revokes the second.
+fn with_a_revocation(certificates: &Certificates) {
+    self::certificates(certificates);
+    let numbered =
+        |number: u64| move |p: &mut CertificateParams| p.serial_number = Some(number.into());
+    certificates.client_with("good", "good", numbered(0x11));
+    certificates.client_with("bad", "bad", numbered(0x1234));
+    certificates.revoke("list.crl", &[0x12, 0x1234]);
+}
+
+#[test]
+fn a_revocation_holds_on_both_ports_if_http_has_its_own() {
+    let own = ["--client-crl-file=list.crl", "--listen-client-http-urls=https://127.0.0.1:EXTRA"];
+    compare(&[&MUTUAL[..], &own].concat(), with_a_revocation, |server| {
+        server.ctl_as("good", "put a 1");
+        server.ctl_refused("put a 2 --cacert=ca.pem --cert=bad.pem --key=bad.key");
+        let ask = |name| Client { port: 2, ..with(name) }.ask(server, "POST /v3/kv/range", RANGE);
+        let (good, bad) = (ask("good"), ask("bad"));
+        // The value is still `1`.
+        assert!(good.contains(r#""value":"MQ==""#), "{good}");
+        assert!(bad.starts_with("refused"), "{bad}");
+    });
+}
+
 #[test]
 fn revoked_certificates_are_refused() {
     let flags = [&MUTUAL[..], &["--client-crl-file=list.crl"]].concat();
-    let prepare = |certificates: &Certificates| {
-        self::certificates(certificates);
-        let numbered =
-            |number: u64| move |p: &mut CertificateParams| p.serial_number = Some(number.into());
-        certificates.client_with("good", "good", numbered(0x11));
-        certificates.client_with("bad", "bad", numbered(0x1234));
-        certificates.revoke("list.crl", &[0x12, 0x1234]);
-    };
-    compare(&flags, prepare, |server| {
+    compare(&flags, with_a_revocation, |server| {
         server.ctl_as("good", "put a 1");
         server.get("good", &with("good"), "GET /version");
         server.get("bad", &with("bad"), "GET /version");
