@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::diagnose::{Kind, Place, Problem, did_you_mean};
-use super::fields::{FIELDS, REMOVED, find};
+use super::fields::{FIELDS, REMOVED, find, spells};
 use super::inputs::Origin;
 use super::layers::Layers;
 use super::value::{Body, Entry, Meaning, Value};
@@ -65,7 +65,7 @@ impl Layers<'_> {
         &mut self,
         value: &'a Value,
         place: &str,
-        known: &[&str],
+        known: &[&'a str],
     ) -> Option<BTreeMap<&'a str, &'a Entry>> {
         let map = match (&value.body, value.meaning()) {
             (Body::Map(map), _) => map.as_slice(),
@@ -80,8 +80,8 @@ impl Layers<'_> {
         let inside = if place.is_empty() { "at the top level" } else { &format!("in {place}") };
         let mut entries = BTreeMap::<&str, &Entry>::new();
         for entry in map {
-            let field = find(&entry.key).filter(|_| place == "spec");
-            let name = field.map_or(entry.key.as_str(), |field| field.path);
+            let proper = known.iter().copied().find(|proper| spells(&entry.key, proper));
+            let name = proper.unwrap_or(&entry.key);
             // A key can be as long as the file.
             let key: String = name.chars().take(64).collect();
             if REMOVED.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
@@ -123,9 +123,9 @@ fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
 /// Says where a field belongs that stands in the wrong mapping.
 fn home(key: &str) -> String {
     let mut homes = FIELDS.iter().filter_map(|field| match field.path.rsplit_once('.') {
-        Some(("metadata", name)) => (name == key).then(|| "metadata".to_owned()),
-        Some((group, name)) => (name == key).then(|| format!("spec.{group}")),
-        None => (field.path == key).then(|| "spec".to_owned()),
+        Some(("metadata", name)) => spells(key, name).then(|| "metadata".to_owned()),
+        Some((group, name)) => spells(key, name).then(|| format!("spec.{group}")),
+        None => spells(key, field.path).then(|| "spec".to_owned()),
     });
     homes.next().map_or("no such field".to_owned(), |home| format!("it belongs in {home}"))
 }

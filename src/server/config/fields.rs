@@ -172,14 +172,15 @@ pub(super) fn is_removed(path: &str) -> bool {
     REMOVED.iter().any(|removed| *removed == path || *removed == group)
 }
 
-/// Returns the field of that name; two acronyms may be spelled as words.
+/// Returns the field of that name, in any spelling.
 pub(super) fn find(path: &str) -> Option<&'static Field> {
-    let path = match path {
-        "clusterCidr" => "clusterCIDR",
-        "serviceCidr" => "serviceCIDR",
-        _ => path,
-    };
-    FIELDS.iter().find(|field| field.path == path)
+    FIELDS.iter().find(|field| spells(path, field.path))
+}
+
+/// Tells whether a name stands for a proper one. Protobuf writes `clusterCIDR` as `cluster_cidr`,
+/// and in JSON as `clusterCidr`.
+pub(super) fn spells(name: &str, proper: &str) -> bool {
+    name.starts_with(char::is_lowercase) && name.replace('_', "").eq_ignore_ascii_case(proper)
 }
 
 impl Field {

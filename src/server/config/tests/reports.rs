@@ -244,6 +244,26 @@ fn both_spellings_are_read_with_a_note() {
 }
 
 #[test]
+fn the_names_of_protobuf_are_read_at_every_level() {
+    let spec = "cluster_cidr: 10.0.0.0/16\nstore_quota_mib: 64\nleaderLeaseTtlSeconds: 9\n\
+                backup_retention: {keep: 3}\ntls: {client_tls: always}";
+    let text = file(spec).replace("apiVersion", "api_version");
+    let values = read(&sets(&["archive.retention_days=5"]), &text).unwrap().spec.values;
+    for (path, value) in [
+        ("clusterCIDR", r#""10.0.0.0/16""#),
+        ("storeQuotaMiB", "64"),
+        ("leaderLeaseTTLSeconds", "9"),
+        ("backupRetention.keep", "3"),
+        ("tls.clientTLS", r#""always""#),
+        ("archive.retentionDays", "5"),
+    ] {
+        assert_eq!(values[path].to_string(), value);
+    }
+    let twice = super::case::problems("apiPort: 9000\napi_port: 9001").concat();
+    assert!(twice.contains("\"apiPort\" in spec is given on line 6 and line 7"), "{twice}");
+}
+
+#[test]
 fn a_field_of_an_earlier_version_is_a_note() {
     let text = file("backupCopies: 2\ntelemetry: {sampleRatio: 0.01}\nbackupS3: {bucket: x}");
     let config = read(&sets(&["telemetry.otlpEndpoint="]), &text).unwrap();
