@@ -20,8 +20,12 @@ spec:
 {{- end }}
 {{- $policy := .Values.networkPolicy }}
 {{- $name := include "kat.fullname" . }}
-{{- $old := include "kat.existing" (list . "networking.k8s.io/v1" "NetworkPolicy" $name) | fromJson }}
 {{- $isWanted := $policy.enabled }}
+{{- $old := dict }}
+{{- /* A lookup that the API refuses fails the release. */}}
+{{- if ne (toString $isWanted) "false" }}
+{{- $old = include "kat.existing" (list . "networking.k8s.io/v1" "NetworkPolicy" $name) | fromJson }}
+{{- end }}
 {{- if eq (toString $isWanted) "" }}
 {{- $isNew := not (include "kat.existing" (list . "apps/v1" "StatefulSet" $name) | fromJson) }}
 {{- $isWanted = or $isNew $old }}
