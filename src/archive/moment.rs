@@ -5,6 +5,8 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use serde::{Deserialize, Serialize};
 
+use kat_proto::units::parse_duration;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Moment {
     Time(i64),
@@ -49,15 +51,9 @@ impl Moment {
 
 /// Reads `90s`, `2h` or `1d12h` as milliseconds.
 fn age(text: &str) -> Option<i64> {
-    let mut total = 0_i64;
-    for part in text.split_inclusive(char::is_alphabetic) {
-        let (number, unit) = part.trim().split_at_checked(part.trim().len().checked_sub(1)?)?;
-        let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400), ("w", 604_800)];
-        let (_, seconds) = units.into_iter().find(|(name, _)| *name == unit)?;
-        let millis = i64::from(number.parse::<u32>().ok()?) * seconds * 1000;
-        total = total.checked_add(millis)?;
-    }
-    (!text.is_empty()).then_some(total)
+    // Without a unit, `14:02:00` is a time of the day.
+    let age = parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic))?;
+    age.as_millis().try_into().ok()
 }
 
 /// Reads a date and a time. The year or the date may be left out, as in our own output.
@@ -120,6 +116,8 @@ mod tests {
             ("2026-10-25T02:30:00+02:00", "2026-10-25T00:30:00Z"),
             ("2026-10-25 02:30:00.25 UTC", "2026-10-25T02:30:00.25Z"),
             ("1h30m ago", "2027-01-02T12:30:00Z"),
+            ("1.5h", "2027-01-02T12:30:00Z"),
+            ("4294967295w", "1970-01-01T00:00:00Z"),
             ("2d", "2026-12-31T14:00:00Z"),
         ] {
             let expected = Moment::Time(utc.parse::<Timestamp>().unwrap().as_millisecond());

@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::global::{Format, Global, block_on, print, print_error};
 use crate::table::table;
 use kat_node::{NewToken, TokenRow, create_token, delete_token, list_tokens};
+use kat_proto::units::parse_duration;
 use kat_server::errors::Failure;
 
 const EXAMPLES: &str = "Examples:
@@ -110,15 +111,10 @@ fn show(token: &NewToken, format: Format) {
     }
 }
 
-/// Reads a time such as `90s`, `30m`, `1h` or `2d`.
+/// Reads the lifetime of a token or a certificate, whose expiry has whole seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)];
-    let found = units.iter().find_map(|(unit, seconds)| {
-        let count = text.strip_suffix(unit)?.parse::<u32>().ok()?;
-        Some(Duration::from_secs(u64::from(count) * seconds))
-    });
-    let found = found.filter(|time| !time.is_zero());
-    found.ok_or_else(|| "write a number and a unit, such as 30m, 1h or 2d".to_owned())
+    let found = parse_duration(text).filter(|time| time.as_secs() > 0);
+    found.ok_or_else(|| "write a duration of at least 1s, such as 30m, 1h30m or 2d".to_owned())
 }
 
 #[cfg(test)]
@@ -130,7 +126,8 @@ mod tests {
         let seconds = |text| duration(text).map(|time| time.as_secs());
         assert_eq!((seconds("90s"), seconds("30m")), (Ok(90), Ok(1800)));
         assert_eq!((seconds("1h"), seconds("2d")), (Ok(3600), Ok(172_800)));
-        for text in ["", "1", "h", "0s", "-1h", "1.5h", "1w"] {
+        assert_eq!((seconds("1h30m"), seconds("1.5h")), (Ok(5400), Ok(5400)));
+        for text in ["", "1", "h", "0", "0s", "-1h", "500ms"] {
             assert!(duration(text).is_err(), "{text}");
         }
     }

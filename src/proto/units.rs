@@ -1,8 +1,39 @@
-//! Writes durations and sizes for people, with one or two units.
+//! Reads durations, and writes durations and sizes for people, with one or two units.
+
+use std::time::Duration;
+
+use jiff::fmt::friendly::SpanParser;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
+
+/// A century. Longer durations are reduced to it, so that no deadline overflows the clock.
+const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY);
+
+/// Parses the duration of any flag: `0`, or a sum of numbers with units, such as `1.5s`, `1h30m` or
+/// `2d`. A day has 24 hours.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let (mut sum, mut rest) = (Duration::ZERO, if text == "0" { "0s" } else { text });
+    loop {
+        let unit_at = rest.find(char::is_alphabetic).unwrap_or(rest.len());
+        let (number, tail) = rest.split_at(unit_at);
+        rest = tail.trim_start_matches(char::is_alphabetic);
+        // jiff refuses days, whose length depends on the date, and a number that begins with a dot.
+        let (unit, factor) = match &tail[..tail.len() - rest.len()] {
+            "d" | "day" | "days" => ("h", 24),
+            "w" | "week" | "weeks" => ("h", 7 * 24),
+            unit => (unit, 1),
+        };
+        let number = number.trim_start_matches([',', ' ']);
+        let zero = if number.starts_with('.') { "0" } else { "" };
+        let term = SpanParser::new().parse_unsigned_duration(format!("{zero}{number}{unit}"));
+        sum = sum.saturating_add(term.ok()?.saturating_mul(factor));
+        if rest.is_empty() {
+            return Some(sum.min(DURATION_MAX));
+        }
+    }
+}
 
 /// A duration: `12s`, `4m`, `9h` or `3d 4h`.
 pub fn duration(seconds: u64) -> String {
@@ -30,6 +61,32 @@ pub fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_is_a_sum_of_numbers_with_units() {
+        for (texts, millis) in [
+            ("0|0s|0d", 0),
+            (".5s|0.5s|0,5s|500ms|500000us|500000µs|500000000ns", 500),
+            ("1h30m|1h30m0s|30m1h|1.5h|+90m|1h 30m|1 hour, 30 mins|01:30:00|45m45m", 5_400_000),
+            ("36h|1d12h|1.5d|1 day 12 hours", 129_600_000),
+            ("2w|1w7d|2 weeks", 1_209_600_000),
+        ] {
+            for text in texts.split('|') {
+                assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)), "{text}");
+            }
+        }
+        for text in "| |5|h|.s|5x|é|-1s|1h-5m|1h30|1h,|1h ago|1y|1mo|1e3s".split('|') {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn no_duration_overflows_a_deadline() {
+        for text in ["4294967295d", "18446744073709551615s1s", "5124095576030431w", "876001h"] {
+            assert_eq!(parse_duration(text), Some(DURATION_MAX), "{text}");
+        }
+        assert_eq!(parse_duration("99999999999999999999999h"), None);
+    }
 
     #[test]
     fn durations_have_at_most_two_units() {

@@ -67,4 +67,4 @@ pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};
 pub(super) use self::serve::{Stage, repairs, run_member};
 pub use self::settings::Settings;
-pub use self::value::{boolean as parse_boolean, duration as parse_duration};
+pub use self::value::boolean as parse_boolean;

@@ -18,17 +18,15 @@ use super::flags::{
     is_older,
 };
 use super::secrets::{REDACTED, loggable};
-use super::value::{boolean, check, duration, normalized};
+use super::value::{boolean, check, normalized};
 use crate::config::MemberSettings;
+use kat_proto::units::parse_duration;
 
 /// The prefix of variables.
 const PREFIX: &str = "ETCD_";
 
 /// A variable that container images of etcd set, and that is no flag.
 const IMAGE_VERSION: &str = "ETCD_VERSION";
-
-/// A century. Longer durations are reduced to it, so that no deadline overflows the clock.
-const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// A line for the log, which starts after the flags are parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -259,7 +257,7 @@ impl Flags {
 
     /// Returns the value of a duration.
     pub(super) fn duration(&self, name: &str) -> Duration {
-        duration(self.text(name)).expect("the value was checked before").min(DURATION_MAX)
+        parse_duration(self.text(name)).expect("the value was checked before")
     }
 
     /// Returns the parts of a list.

@@ -15,12 +15,12 @@ use super::pod::variables::Pod;
 use super::tls::TlsSettings;
 use super::tokens;
 use super::url::{ListenUrl, urls};
-use super::value::duration;
 use crate::config::MemberSettings;
 use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
 use kat_proto::endpoint::Endpoint;
+use kat_proto::units::parse_duration;
 use kat_wire::api::{self, Access, Feature, Names, TokenKind, Web, request_timeout};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -188,7 +188,7 @@ fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
     let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
     let value = value.unwrap_or("0");
     let number = value.parse::<u32>().ok();
-    let period = number.map(|hours| HOUR * hours).or_else(|| duration(value));
+    let period = number.map(|hours| HOUR * hours).or_else(|| parse_duration(value));
     match (mode, number, period) {
         ("periodic" | "revision", Some(0), _) | ("periodic", _, Some(Duration::ZERO)) => {
             Ok(History::All)

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
-use super::value::duration;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+use kat_proto::units::parse_duration;
 use kat_wire::api::{BadKeys, Jwt, TokenKind};
 
 /// For how long a signed token is valid by default.
@@ -52,7 +52,8 @@ pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagErr
 fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = option("ttl").unwrap_or(SIGNED_TTL);
-    let ttl = duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
+    let ttl =
+        parse_duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
     let method = option("sign-method").unwrap_or_default();
     let read = |name: &str| {
         let Some(path) = option(name) else { return Ok(Vec::new()) };

@@ -1,13 +1,10 @@
 //! Parses the value of a flag, and checks it.
 
-use std::time::Duration;
-
-use jiff::fmt::friendly::SpanParser;
-
 use super::flag_error::FlagError;
 use super::flags::{Flag, GATES, Kind};
 use super::number::integer;
 use super::url::{check_url, urls, with_lower_case_schemes};
+use kat_proto::units::parse_duration;
 
 /// Checks the value of a flag; the error does not name the flag.
 pub(super) fn check(flag: &Flag, value: &str) -> Result<(), FlagError> {
@@ -18,7 +15,7 @@ pub(super) fn check(flag: &Flag, value: &str) -> Result<(), FlagError> {
         Kind::Bool => boolean(value).is_some(),
         Kind::Int => integer(value).is_some_and(|number| i64::try_from(number).is_ok()),
         Kind::Uint => integer(value).is_some_and(|number| u64::try_from(number).is_ok()),
-        Kind::Duration => duration(value).is_some(),
+        Kind::Duration => parse_duration(value).is_some(),
         Kind::Choice(words) if words.contains(&value) => true,
         // etcd's end-to-end tests look for the value in this message.
         Kind::Choice(_) => return Err(FlagError::new(format!("invalid value {value:?}"))),
@@ -58,37 +55,10 @@ pub fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Parses a duration such as `1h30m`, `100ms` or `0`.
-pub fn duration(text: &str) -> Option<Duration> {
-    match text {
-        "0" => Some(Duration::ZERO),
-        _ => SpanParser::new().parse_unsigned_duration(text).ok(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::flags::find;
     use super::*;
-
-    #[test]
-    fn durations_have_numbers_with_units() {
-        for (text, millis) in [
-            ("1h0m0s", Some(3_600_000)),
-            ("1h30m", Some(5_400_000)),
-            ("100ms", Some(100)),
-            ("1.5s", Some(1_500)),
-            ("0s", Some(0)),
-            ("0", Some(0)),
-            ("", None),
-            ("5", None),
-            ("5x", None),
-            ("-1s", None),
-        ] {
-            assert_eq!(duration(text), millis.map(Duration::from_millis), "{text}");
-        }
-        assert_eq!(duration("5000000000ns"), Some(Duration::from_secs(5)));
-    }
 
     #[test]
     fn the_reason_of_an_invalid_value_is_reported() {
@@ -97,6 +67,7 @@ mod tests {
             ("feature-gates", "AllBeta", "missing bool value for AllBeta"),
             ("max-txn-ops", "-1", "parse error"),
             ("max-learners", "x", "parse error"),
+            ("grpc-keepalive-timeout", "5", "parse error"),
             ("initial-cluster-state", "x", "invalid value \"x\""),
             ("cors", "x", "URL scheme must be http, https, unix, or unixs: x"),
             ("listen-peer-urls", "x", "URL scheme must be http, https, unix, or unixs: x"),

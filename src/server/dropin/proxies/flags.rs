@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::dropin::flag_error::FlagError;
-use crate::dropin::value::{boolean, duration};
+use crate::dropin::value::boolean;
+use kat_proto::units::parse_duration;
 
 /// The flags of both proxies, with their defaults.
 const BOTH: &[(&str, &str)] = &[
@@ -122,7 +123,7 @@ impl ProxyFlags {
         let value = self.text(name);
         let invalid =
             || FlagError::new(format!("invalid argument {value:?} for \"--{name}\" flag"));
-        duration(value).ok_or_else(invalid)
+        parse_duration(value).ok_or_else(invalid)
     }
 
     /// A path; `None` if it is not given.
