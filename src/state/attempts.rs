@@ -34,6 +34,9 @@ pub(crate) type AnyCall<'a> =
 pub(crate) enum Kind {
     /// May reach several endpoints, but adds no load to a link that is delivering responses.
     Read,
+    /// May reach several endpoints. It uses a connection of leases or watches, so responses to
+    /// reads do not show that it will be answered.
+    Repeatable,
     /// Is sent again only if a server has refused it before it reached the log.
     Write(SendOnce),
     /// Has tried all endpoints after a third of its time, and then a second connection to each.
@@ -116,7 +119,7 @@ impl Attempts<'_> {
         let total = u32::try_from(self.routes.len()).expect("the endpoints fit in memory");
         let interval = match self.kind {
             Kind::KeepAlive => self.deadline.saturating_duration_since(Instant::now()) / 3 / total,
-            Kind::Read | Kind::Write(_) => self.request_timeout / (total + 1),
+            _ => self.request_timeout / (total + 1),
         };
         interval.min(self.request_timeout).max(INTERVAL_MIN)
     }
@@ -153,7 +156,7 @@ impl Attempts<'_> {
         let sending = timeout_at(self.deadline, call(route.clients()));
         let (result, has_written) = match self.kind {
             Kind::Write(write) => write.attempt(sending).await,
-            Kind::Read | Kind::KeepAlive => (sending.await, false),
+            _ => (sending.await, false),
         };
         let error = match result {
             Ok(Ok(response)) => return Ok(response),

@@ -12,10 +12,15 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::types::{KV, WatchEvent};
+use kat_proto::ids::Revision;
 
 /// The memory for the unread events of one client, in bytes. A watch may hold a quarter of what is
 /// free, so that a few unread watches leave room for the others. A watch without room pauses.
-const SHARED_BYTES: usize = 48 << 20;
+const SHARED_BYTES: usize = 32 << 20;
+
+/// The unread bytes of a client, up to which a waiting reader gets a whole response that does not
+/// fit. Above that it gets one revision, because it may never read the others.
+const OVERDRAFT_BYTES: usize = 64 << 20;
 
 /// The memory that a watch may always use, in bytes.
 const OWN_BYTES: usize = 8 << 10;
@@ -52,29 +57,40 @@ impl Backlog {
         Backlog { client_bytes, state: Mutex::default(), drained: Notify::new() }
     }
 
-    /// Adds all events, or returns false if they do not fit. A waiting reader gets them anyway.
-    pub(crate) async fn try_extend(&self, events: Vec<WatchEvent>) -> bool {
-        let bytes = events.iter().map(weigh).sum();
-        if !self.has_room(bytes) {
-            let Some(reader) = self.state.lock().reader.take() else { return false };
-            reader.wake();
-            if timeout(READER_TIMEOUT, self.await_reader()).await.is_err() {
-                return false;
+    /// Adds the events of whole revisions. Returns the first revision that did not fit, if any.
+    pub(crate) async fn extend(&self, mut events: Vec<WatchEvent>) -> Option<Revision> {
+        let (first, mut left_out) = (events.first()?.kv.version, None);
+        if !self.has_room(events.iter().map(weigh).sum()) {
+            if !self.has_waiting_reader().await {
+                return Some(first);
+            }
+            if OVERDRAFT_BYTES < self.client_bytes.load(Ordering::Relaxed) {
+                left_out = events.iter().map(|it| it.kv.version).find(|it| first < *it);
+                events.retain(|it| it.kv.version == first);
             }
         }
+        let bytes: usize = events.iter().map(weigh).sum();
         let mut state = self.state.lock();
         state.is_awaited = false;
         self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
         state.bytes += bytes;
         state.events.extend(events);
         state.reader.take().inspect(Waker::wake_by_ref);
-        true
+        left_out
+    }
+
+    async fn has_waiting_reader(&self) -> bool {
+        if self.state.lock().is_awaited {
+            return true;
+        }
+        let Some(reader) = self.state.lock().reader.take() else { return false };
+        reader.wake();
+        timeout(READER_TIMEOUT, self.await_reader()).await.is_ok()
     }
 
     fn has_room(&self, bytes: usize) -> bool {
         let free = SHARED_BYTES.saturating_sub(self.client_bytes.load(Ordering::Relaxed));
-        let state = self.state.lock();
-        state.is_awaited || state.bytes + bytes <= OWN_BYTES.max(free / 4)
+        self.state.lock().bytes + bytes <= OWN_BYTES.max(free / 4)
     }
 
     /// Makes an error the last item, unless the queue has ended before.
@@ -123,4 +139,28 @@ impl Drop for Backlog {
 fn weigh(event: &WatchEvent) -> usize {
     let bytes = |kv: &KV| kv.key.len() + kv.value.len();
     EVENT_BYTES + bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::EventKind;
+
+    #[tokio::test]
+    async fn readers_that_ask_once_and_stop_take_bounded_memory() {
+        let event = |revision| {
+            let kv = KV { key: "a".into(), value: vec![0; 100_000], version: Revision(revision) };
+            WatchEvent { kind: EventKind::Put, kv, prev_kv: None }
+        };
+        let bytes = Arc::<AtomicUsize>::default();
+        let backlogs = Vec::from_iter((0..100).map(|_| Backlog::new(Arc::clone(&bytes))));
+        let mut left_out = Vec::new();
+        for backlog in &backlogs {
+            assert!(backlog.poll_next(&Context::from_waker(Waker::noop())).is_pending());
+            backlog.await_reader().await;
+            left_out.push(backlog.extend((1..=50).map(event).collect()).await);
+        }
+        assert_eq!((left_out[0], left_out[99]), (None, Some(Revision(2))));
+        assert!(bytes.load(Ordering::Relaxed) < OVERDRAFT_BYTES + (16 << 20));
+    }
 }

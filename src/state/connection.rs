@@ -117,6 +117,16 @@ impl Connection {
         self.call(Kind::Read, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
+    /// Sends a request about a lease or a watch, which may reach several endpoints.
+    pub(crate) async fn repeat<T: Any + Send>(
+        &self,
+        timeout: Duration,
+        doing: &str,
+        call: impl Call<T>,
+    ) -> Result<T> {
+        self.call(Kind::Repeatable, timeout, &self.0.closed, doing, call).await
+    }
+
     /// Calls what changes something.
     pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         let kind = Kind::Write(SendOnce::default());
@@ -147,7 +157,18 @@ impl Connection {
         doing: &str,
         call: impl Call<T>,
     ) -> Result<T> {
-        self.call(Kind::Read, self.0.request_timeout, &CancellationToken::new(), doing, call).await
+        let never_closed = CancellationToken::new();
+        self.call(Kind::Repeatable, self.0.request_timeout, &never_closed, doing, call).await
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.0.request_timeout
+    }
+
+    /// Returns the endpoints other than the one in use.
+    pub(crate) fn standbys(&self) -> impl Iterator<Item = &Arc<Route>> {
+        let current = self.0.current.load(Ordering::Relaxed);
+        self.0.endpoints.iter().filter(move |route| route.index != current)
     }
 
     /// Returns an empty queue for the events of a watch.

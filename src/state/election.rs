@@ -13,6 +13,7 @@ use crate::connection::{Backoff, Connection, until_available};
 use crate::error::{Error, Result, is_lease_gone};
 use crate::leadership::{Elected, Leadership};
 use crate::lease::{Lease, LostReason, is_alive};
+use crate::multiplexer::Group;
 use crate::observer::{self, LeaderStream};
 use crate::queue::{Leader, Queue};
 use crate::route::Clients;
@@ -161,7 +162,7 @@ impl Place {
 
     /// Waits until a key may have changed after a revision. Returns true if it has left the queue.
     async fn await_change(&self, key: &str, after: Revision) -> Result<bool> {
-        let target = Target::key(key);
+        let target = Target::key(key).in_group(Group::Elections);
         let changed = async {
             let mut source = Source::open(&self.connection, &target, Revision(after.0 + 1)).await?;
             loop {

@@ -164,6 +164,12 @@ impl Error {
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(CERTIFICATE_REFUSED))
     }
 
+    /// Returns whether only a closed connection suggests that the certificate was refused.
+    pub(crate) fn is_refusal_a_guess(&self) -> bool {
+        let guess = format!("probably {CERTIFICATE_REFUSED}");
+        matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(&guess))
+    }
+
     /// No answer within the deadline; `doing` names what was waited for.
     pub(crate) fn timed_out(doing: &str, is_write: bool) -> Error {
         Error::Unavailable {

@@ -2,6 +2,9 @@
 //!
 //! An endpoint normally has one stream. A lease whose keep-alive is unanswered there uses another
 //! stream on a new connection, because the first connection may be dead or congested.
+//!
+//! The endpoints that are not in use have an idle stream. After a failover, a slow endpoint then
+//! needs one round trip, and not the four of a new TLS connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -38,6 +41,8 @@ pub(crate) struct KeepAliveStreams {
     dial: Dialer,
     /// The first entry is the stream on `leases`.
     streams: Mutex<Vec<Weak<SharedStream>>>,
+    /// The time of the last attempt to open an idle stream.
+    standby_opened: Mutex<Option<Instant>>,
 }
 
 /// The keep-alives of one lease. It holds the streams that it has used open.
@@ -67,7 +72,8 @@ type Acknowledgement = oneshot::Receiver<Result<Duration, Status>>;
 
 impl KeepAliveStreams {
     pub(crate) fn new(leases: Channel, dial: Dialer) -> KeepAliveStreams {
-        KeepAliveStreams { leases, dial, streams: Mutex::new(vec![Weak::new()]) }
+        let streams = Mutex::new(vec![Weak::new()]);
+        KeepAliveStreams { leases, dial, streams, standby_opened: Mutex::default() }
     }
 }
 
@@ -84,6 +90,18 @@ impl Renewer {
     ) -> Result<Duration, Status> {
         let acknowledgement = self.send(at, token).ok_or_else(duplex::ended)?;
         acknowledgement.await.unwrap_or_else(|_| Err(duplex::ended()))
+    }
+
+    /// Holds an idle stream to an endpoint. All leases together open one in a quarter of the TTL.
+    pub(crate) fn stand_by(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
+        let (mut streams, mut opened) = (at.streams.lock(), at.standby_opened.lock());
+        if let Some(stream) = streams[0].upgrade().filter(|it| it.is_open()) {
+            self.hold(stream);
+        } else if opened.is_none_or(|opened| self.ttl / 4 < opened.elapsed()) {
+            let stream = SharedStream::open(at.leases.clone(), token, &self.scope);
+            (streams[0], *opened) = (Arc::downgrade(&stream), Some(Instant::now()));
+            self.hold(stream);
+        }
     }
 
     fn send(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) -> Option<Acknowledgement> {
@@ -106,6 +124,11 @@ impl Renewer {
 
     fn send_on(&self, stream: Arc<SharedStream>) -> Option<Acknowledgement> {
         let acknowledgement = stream.send(self.lease, self.ttl)?;
+        self.hold(stream);
+        Some(acknowledgement)
+    }
+
+    fn hold(&self, stream: Arc<SharedStream>) {
         let mut used = self.streams.lock();
         // A closed stream may still answer an earlier attempt.
         let is_awaited = |it: &SharedStream| {
@@ -117,7 +140,6 @@ impl Renewer {
         };
         used.retain(|it| (it.is_open() || is_awaited(it)) && !Arc::ptr_eq(it, &stream));
         used.push(stream);
-        Some(acknowledgement)
     }
 }
 

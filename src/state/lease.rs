@@ -155,7 +155,7 @@ pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<
     let call = |mut clients: Clients| async move {
         Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() >= 0)
     };
-    connection.read(&doing, call).await
+    connection.repeat(connection.request_timeout(), &doing, call).await
 }
 
 struct Keeper {
@@ -206,6 +206,9 @@ impl Keeper {
         let renewer = Renewer::new(lease, ttl, self.connection.scope().clone());
         let mut due = sent + ttl / 3;
         loop {
+            for route in self.connection.standbys() {
+                renewer.stand_by(&route.keep_alives, route.token());
+            }
             let expiry = sent + ttl - MARGIN_MAX.min(ttl / 10);
             let renewed = tokio::select! {
                 biased;

@@ -30,6 +30,9 @@ const NO_ID: i64 = -1;
 /// The cancelled watchers, beyond the number of open ones, that end a stream of [`Group::Resumed`].
 const CANCELLED_MAX: usize = 8;
 
+/// The error text of a stream that the client has ended itself. Its endpoint has not failed.
+pub(crate) const STREAM_REPLACED: &str = "the client replaces the watch stream";
+
 /// The most streams on one connection. A further stream gets a new connection.
 const STREAMS_MAX: usize = 32;
 
@@ -42,6 +45,8 @@ pub(crate) enum Group {
     /// Watches that have paused for a slow reader, and may do so again and again. etcd keeps the
     /// unsent events of a cancelled watcher until its stream ends, so this stream is ended early.
     Resumed,
+    /// The queues of locks and elections, which must not wait for a program's large events.
+    Elections,
 }
 
 /// The watch streams of one endpoint and group.
@@ -194,7 +199,7 @@ impl SharedStream {
             }
             if self.group == Group::Resumed && CANCELLED_MAX + self.watchers.len() < self.cancelled
             {
-                break duplex::ended();
+                break Status::unavailable(STREAM_REPLACED);
             }
             self.create_watchers();
         };

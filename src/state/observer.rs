@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::connection::{Backoff, Connection, until_available};
 use crate::error::{Error, Result};
+use crate::multiplexer::Group;
 use crate::queue::{Leader, Queue};
 use crate::source::{Source, Target};
 use kat_proto::ids::{LeaseId, Revision};
@@ -58,7 +59,8 @@ async fn begin(connection: &Connection, prefix: &str, at: Revision) -> Result<(Q
         }
         queue => queue?,
     };
-    let (target, start) = (Target::prefix(prefix), Revision(queue.revision.0 + 1));
+    let target = Target::prefix(prefix).in_group(Group::Elections);
+    let start = Revision(queue.revision.0 + 1);
     Ok((queue, Source::open(connection, &target, start).await?))
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct Route {
     pub(crate) raw: Service,
     pub(crate) traffic: Arc<Traffic>,
     /// Indexed by [`Group`].
-    pub(crate) watches: [Multiplexer; 3],
+    pub(crate) watches: [Multiplexer; 4],
     pub(crate) keep_alives: KeepAliveStreams,
     kv: KvClient,
     lease: LeaseClient,
@@ -67,7 +67,7 @@ impl Route {
             auth: client(&calls).auth_client(),
             raw: service(dial.monitored(), login.clone()),
             traffic,
-            watches: [Group::Watches, Group::Views, Group::Resumed]
+            watches: [Group::Watches, Group::Views, Group::Resumed, Group::Elections]
                 .map(|it| Multiplexer::new(dial.clone(), it)),
             keep_alives: KeepAliveStreams::new(leases, dial),
             // As in etcd's own client, a response may be of any size.

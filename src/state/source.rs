@@ -1,17 +1,22 @@
 //! [`Source`]: a watch on one connection. Its user decides how to continue when that breaks.
 
+use std::time::Duration;
+
 use tonic::Status;
 
 use crate::connection::Connection;
 use crate::error::{Error, Obstacle, Result, is_stale_identity};
 use crate::keys::{end_of, first_key};
-use crate::multiplexer::{Group, Watcher};
+use crate::multiplexer::{Group, STREAM_REPLACED, Watcher};
 use crate::route::Clients;
 use crate::types::{EventKind, KV, WatchEvent};
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::event::EventType;
 use kat_proto::mvccpb::{Event, KeyValue};
+
+/// The timeout above which [`Source::reopen`] gives up.
+const REOPEN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The keys of a watch, and what its events contain.
 #[derive(Clone, Debug)]
@@ -36,6 +41,10 @@ impl Target {
         Target { is_prefix: true, ..Target::key(prefix) }
     }
 
+    pub(crate) fn in_group(self, group: Group) -> Target {
+        Target { group, ..self }
+    }
+
     pub(crate) fn with_previous_values(self) -> Target {
         Target { has_previous_values: true, ..self }
     }
@@ -58,6 +67,35 @@ impl Source {
         target: &Target,
         start: Revision,
     ) -> Result<Source> {
+        Source::open_within(connection, target, start, connection.request_timeout()).await
+    }
+
+    /// Opens a watch with a growing timeout. The confirmation waits for the events that other
+    /// watchers of its stream have missed, and each abandoned attempt adds to those.
+    pub(crate) async fn reopen(
+        connection: &Connection,
+        target: &Target,
+        start: Revision,
+    ) -> Result<Source> {
+        let mut timeout = connection.request_timeout();
+        loop {
+            match Source::open_within(connection, target, start, timeout).await {
+                Err(Error::Unavailable { why: Obstacle::TimedOut, .. })
+                    if !timeout.is_zero() && timeout < REOPEN_TIMEOUT_MAX =>
+                {
+                    timeout *= 4;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
+    async fn open_within(
+        connection: &Connection,
+        target: &Target,
+        start: Revision,
+        timeout: Duration,
+    ) -> Result<Source> {
         let create = |Clients { route, .. }| async move {
             let request = WatchCreateRequest {
                 key: first_key(&target.key).to_vec().into(),
@@ -72,7 +110,7 @@ impl Source {
             Ok((watcher, created, route.index))
         };
         let doing = format!("watch {:?}", target.key);
-        let (watcher, created, endpoint) = connection.read(&doing, create).await?;
+        let (watcher, created, endpoint) = connection.repeat(timeout, &doing, create).await?;
         Ok(Source { created, watcher, connection: connection.clone(), endpoint, doing })
     }
 
@@ -84,13 +122,16 @@ impl Source {
             return Err(Error::Compacted { compact_revision: Revision(compacted) });
         }
         response.and_then(accept).map_err(|status| {
+            let is_replaced = status.message() == STREAM_REPLACED;
             let error = Error::from_client(&status.into(), &self.doing, false);
             if is_stale_identity(&error) {
                 // The next watch logs in, or is refused.
                 let (why, detail) = (Obstacle::Unreachable, error.to_string());
                 return Error::Unavailable { why, maybe_applied: false, detail };
             }
-            self.connection.turn_from(self.endpoint);
+            if !is_replaced {
+                self.connection.turn_from(self.endpoint);
+            }
             error
         })
     }

@@ -26,12 +26,13 @@ use kat_proto::ids::Revision;
 const PROGRESS_AFTER_MIN: Duration = Duration::from_millis(5);
 const PROGRESS_AFTER_MAX: Duration = Duration::from_millis(500);
 
-/// The wait for a requested progress notification, after which the view lists its prefix instead.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// The refusals of the certificate in a row that make a view fail. A server that stops can look
 /// like one refusal.
 const REFUSALS_MIN: u32 = 3;
+
+/// The same for refusals without a TLS alert, which take about 15 s. A TLS proxy also closes
+/// connections in that way while its server restarts.
+const GUESSED_REFUSALS_MIN: u32 = 22;
 
 /// The keys of a prefix, in memory. They are those of one revision, which lags while the cluster
 /// is unreachable: see [`View::status`].
@@ -120,7 +121,8 @@ impl View {
     }
 
     /// Waits without limit until the view has all changes up to a revision, such as a write's.
-    /// The write may be outside the prefix.
+    /// The write may be outside the prefix. With etcd before 3.5.13, this can return too early:
+    /// those versions may report progress ahead of events.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
         let (mut pause, mut due) = (PROGRESS_AFTER_MIN, Instant::now() + PROGRESS_AFTER_MIN);
         loop {
@@ -165,8 +167,7 @@ impl Shared {
 
     async fn load(&self, connection: &Connection, prefix: &str) -> Result<Source> {
         // The watch comes first, so that a restore during the list breaks it.
-        let mut target = Target::prefix(prefix);
-        target.group = Group::Views;
+        let target = Target::prefix(prefix).in_group(Group::Views);
         let source = Source::open(connection, &target, Revision(0)).await?;
         let listing = pages::list(connection, prefix, |kv| key_value(kv).ok().map(Ok)).await?;
         self.update(|state| state.replace(listing));
@@ -177,7 +178,7 @@ impl Shared {
         let (mut source, mut backoff) = (Ok(first), Backoff::new());
         loop {
             let Err(ended) = match source {
-                Ok(source) => self.apply_events(source, &mut backoff).await,
+                Ok(source) => self.apply_events(source, to.request_timeout(), &mut backoff).await,
                 Err(error) => Err(error),
             };
             match ended {
@@ -195,8 +196,14 @@ impl Shared {
         }
     }
 
-    /// Follows a watch until it fails, or until only a list can show the progress of the store.
-    async fn apply_events(&self, mut source: Source, backoff: &mut Backoff) -> Result<Infallible> {
+    /// Follows a watch until it fails, or until a request for progress has had no answer within
+    /// `timeout`. Only a list can then show the progress of the store.
+    async fn apply_events(
+        &self,
+        mut source: Source,
+        timeout: Duration,
+        backoff: &mut Backoff,
+    ) -> Result<Infallible> {
         let mut requested_at = None;
         loop {
             tokio::select! {
@@ -206,7 +213,7 @@ impl Shared {
                     self.update(|state| state.apply(events(&response), last_revision(&response)));
                 }
                 () = self.wants_progress.notified() => {
-                    if PROGRESS_TIMEOUT < requested_at.get_or_insert_with(Instant::now).elapsed() {
+                    if timeout < requested_at.get_or_insert_with(Instant::now).elapsed() {
                         return Err(Error::timed_out("request the progress of a view", false));
                     }
                     source.request_progress();
@@ -218,7 +225,9 @@ impl Shared {
 
 impl State {
     fn refusal(&self) -> Option<Error> {
-        self.outage.as_ref().filter(|_| REFUSALS_MIN <= self.refusals).cloned()
+        let outage = self.outage.as_ref().filter(|_| REFUSALS_MIN <= self.refusals)?;
+        let is_certain = !outage.is_refusal_a_guess() || GUESSED_REFUSALS_MIN <= self.refusals;
+        is_certain.then(|| outage.clone())
     }
 
     fn replace(&mut self, Listing { items, revision }: Listing) {

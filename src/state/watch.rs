@@ -130,12 +130,10 @@ impl Pump {
             let (mut events, last) = (events(&response), last_revision(&response));
             events.retain(|event| self.next <= event.kv.version);
             self.reached = self.reached.max(last);
-            if let Some(first) = events.first() {
-                // The revisions before it have no events, so they may be compacted during a pause.
-                self.next = first.kv.version;
-                if !self.backlog.try_extend(events).await {
-                    return Ok(());
-                }
+            if let Some(left_out) = self.backlog.extend(events).await {
+                // Earlier revisions are delivered or empty, so they may be compacted in the pause.
+                self.next = left_out;
+                return Ok(());
             }
             self.next = self.next.max(Revision(last.0 + 1));
         }
@@ -143,7 +141,7 @@ impl Pump {
 
     /// Opens the watch again, unless a restore has taken the cluster back: it would skip events.
     async fn resume(&self) -> Result<Source> {
-        let source = Source::open(&self.connection, &self.target, self.next).await?;
+        let source = Source::reopen(&self.connection, &self.target, self.next).await?;
         if source.created < self.reached {
             // The member may only lag.
             let call = |mut clients: Clients| async move {

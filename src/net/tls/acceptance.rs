@@ -68,6 +68,11 @@ pub(crate) fn name_refusal(error: io::Error) -> io::Error {
             | Alert::UnknownCA
             | Alert::UnsupportedCertificate,
         )) => io::Error::new(error.kind(), format!("{error}: {CERTIFICATE_REFUSED}")),
+        // Go's alert for a missing certificate in TLS 1.2. It has other causes too.
+        Some(rustls::Error::AlertReceived(Alert::HandshakeFailure)) => {
+            let hint = "the server may need a client certificate";
+            io::Error::new(error.kind(), format!("{error}: {hint}"))
+        }
         _ => error,
     }
 }

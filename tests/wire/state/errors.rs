@@ -66,6 +66,42 @@ fn a_write_at_the_quota_may_have_been_applied() {
     }
 }
 
+/// Neither server sends an alert for a revoked certificate.
+#[test]
+fn a_view_reports_a_revoked_certificate_but_not_a_short_outage() {
+    let check = async |start: fn(&[&str]) -> Server| {
+        let folder = Folder::new();
+        let certificates = Certificates::new(folder.path(""));
+        certificates.server(1);
+        certificates.client_with("app", "app", |it| it.serial_number = Some(7u64.into()));
+        certificates.revoke("list.crl", &[]);
+        let file = |flag, name| format!("--{flag}-file={}", folder.path(name).display());
+        let server = start(&[
+            "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
+            &file("cert", "server.pem"),
+            &file("key", "server.key"),
+            &file("trusted-ca", "ca.pem"),
+            &file("client-crl", "list.crl"),
+        ]);
+        let proxy = Proxy::to_port(server.port(EXTRA)).await;
+        let tls = TlsFiles::trusted_ca(folder.path("ca.pem"));
+        let tls = tls.identity(folder.path("app.pem"), folder.path("app.key"));
+        let endpoints = [proxy.endpoint.replace("http", "https")];
+        let state = EtcdStore::connect_tls(&endpoints, Options::default(), &tls).unwrap();
+        let view = state.view("").await.unwrap();
+        certificates.revoke("list.crl", &[7]);
+        proxy.cut();
+        proxy.restore();
+        let is_named = |error: &Error| error.to_string().contains("client certificate");
+        until_async("the status names it", async || view.status().err().filter(is_named)).await;
+        assert!(view.list().is_ok(), "a proxy whose server restarts looks the same");
+        until_async("the view fails", async || view.list().err().filter(is_named)).await;
+        assert!(!state.put("a", b"").await.unwrap_err().maybe_applied());
+    };
+    block_on(check(Server::etcd_with));
+    block_on(check(Server::kat_with));
+}
+
 #[test]
 fn a_refused_certificate_is_named_until_it_is_renewed() {
     let [ours, theirs] = [(); 2].map(|()| Folder::new());

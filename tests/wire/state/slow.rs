@@ -6,7 +6,8 @@ use std::time::Duration;
 use kat::state::{EtcdStore, Options, Revision, StateStore as _};
 
 use super::proxy::Link;
-use super::{FOREVER, Rig, Server, block_on};
+use super::{FOREVER, Rig, Server, block_on, until_async};
+use crate::wait::latency;
 
 /// Returns a client with three endpoints, and a request timeout of 8 s.
 fn three_endpoints(rig: &Rig) -> EtcdStore {
@@ -44,6 +45,20 @@ async fn a_read_leaves_a_link_that_is_too_thin(rig: &mut Rig) {
     state.put("a", &vec![0; 1_000_000]).await.unwrap();
     rig.proxies[0].throttle(Some(&Link::new(50_000)));
     assert!(state.get("a").await.unwrap().is_some());
+}
+
+everywhere!(a_lease_moves_to_an_endpoint_that_takes_a_quarter_of_its_ttl: three_over_tls);
+async fn a_lease_moves_to_an_endpoint_that_takes_a_quarter_of_its_ttl(rig: &mut Rig) {
+    let endpoints = Vec::from_iter(rig.addresses().into_iter().rev());
+    let session = rig.connect_to(&endpoints, Options::default()).session(12).await.unwrap();
+    let streams = r#"grpc_server_started_total{grpc_method="LeaseKeepAlive""#;
+    let has_stream = async || (rig.metric(streams).await > 0).then_some(());
+    until_async("the last endpoint has a stream", has_stream).await;
+    for (proxy, seconds) in rig.proxies.iter().zip([3, 600, 600]) {
+        proxy.delay_responses(Duration::from_secs(seconds));
+    }
+    latency(Duration::from_secs(16)).await;
+    assert_eq!(session.lost_reason(), None);
 }
 
 #[test]

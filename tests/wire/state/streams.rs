@@ -1,6 +1,7 @@
 //! Watches share a stream, and so do keep-alives. Each rig allows 100 streams on a connection.
 
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use kat::state::{Credentials, EtcdStore, Options, Revision, StateStore as _};
@@ -50,6 +51,32 @@ async fn an_unread_watch_pauses_and_misses_nothing(rig: &mut Rig) {
     }
 }
 
+everywhere!(slow_readers_do_not_move_the_client_to_another_endpoint: three_over_tls);
+async fn slow_readers_do_not_move_the_client_to_another_endpoint(rig: &mut Rig) {
+    let state =
+        rig.connect(Options { request_timeout: Duration::from_secs(60), credentials: None });
+    let puts = async || rig.metric(r#"grpc_server_started_total{grpc_method="Put""#).await;
+    let mut watches = try_join_all((0..20).map(|_| state.watch("a", Revision(0)))).await.unwrap();
+    // All watches pause and resume. Dropping most of them then ends their stream.
+    let mut written = Vec::new();
+    for _ in 0..6 {
+        written.push(state.put("a", &vec![0; 1_000_000]).await.unwrap());
+    }
+    await_watchers(rig, 0).await;
+    for watch in &mut watches {
+        for revision in &written {
+            assert_eq!(next(watch).await.kv.version, *revision);
+        }
+    }
+    watches.truncate(1);
+    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcd"#;
+    until_async("the stream is replaced", async || (rig.metric(streams).await > 2).then_some(()))
+        .await;
+    let (before, revision) = (puts().await, state.put("a", b"").await.unwrap());
+    assert_eq!(next(&mut watches[0]).await.kv.version, revision);
+    assert_eq!(puts().await, before + 1);
+}
+
 everywhere!(a_new_watch_does_not_use_the_token_of_an_old_stream);
 async fn a_new_watch_does_not_use_the_token_of_an_old_stream(rig: &mut Rig) {
     let credentials = Some(Credentials { user: "root".into(), password: "secret".into() });
@@ -97,7 +124,7 @@ fn watches_views_and_sessions_work_through_the_grpc_proxy_of_etcd() {
         let view = state.view("a/").await.unwrap();
         let written = store(&server).put("b", b"").await.unwrap();
         in_time("the view has the revision", view.wait_for(written)).await.unwrap();
-        crate::wait::latency(std::time::Duration::from_secs(5)).await;
+        crate::wait::latency(Duration::from_secs(5)).await;
         assert_eq!(session.lost_reason(), None);
     });
 }

@@ -144,7 +144,7 @@ impl Certificates {
     }
 
     /// A revocation list, whose next update was due long ago.
-    pub(super) fn revoke(&self, file: &str, serials: &[u64]) {
+    pub(crate) fn revoke(&self, file: &str, serials: &[u64]) {
         let past = date_time_ymd(2021, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
