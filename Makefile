@@ -113,6 +113,7 @@ release:
 		echo 'error: a release needs a git checkout without changes' >&2; exit 1; }
 	@for program in systemd-analyze promtool chromium tmux bsdtar pax; do command -v $$program >/dev/null || { \
 		echo "error: a release skips no test, and one needs $$program" >&2; exit 1; }; done
+	[ "$$(uname -m)" != x86_64 ] || sh scripts/deps.sh arm64
 	rm -rf dist
 	$(MAKE) deny
 	TESTS= EXCUSED=tests/excused.txt .ci/run
@@ -120,7 +121,7 @@ release:
 	$(MAKE) image
 	sh tests/release.sh dist '$(PEERS)'
 	$(MAKE) suites robustness kubernetes helm PROGRAM='$(SHIPPED)'
-	[ "$$(uname -m)" != x86_64 ] || $(MAKE) dist ARCH=arm64
+	[ "$$(uname -m)" != x86_64 ] || { $(MAKE) dist ARCH=arm64 && bash tests/arm64.sh dist '$(SHIPPED)' '$(PEERS)'; }
 	PATH='$(TARGET)/helm/bin':"$$PATH" helm package deploy/helm/kat --destination dist
 	cd dist && sha256sum -- * >SHA256SUMS
 
@@ -172,9 +173,9 @@ doctests: libraries
 
 previous: $(PREVIOUS) $(KAT_0_4) $(if $(FULL),$(KAT_0_2))
 
-# Built from the history of this repository, with their own dependencies. `strip` keeps its
-# crates apart from the current ones. 0.4.0 takes the lock file of 0.5.0, so that both share their
-# dependencies.
+# Built from the history of this repository, with their own lock files. At level 2 they share most
+# dependencies with the current code, and `strip` keeps kat's crates apart. 0.4.0 takes the lock
+# file of 0.5.0, so that both share the others.
 $(KAT_0_4): LOCK_OF := d1b538d
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
@@ -183,7 +184,7 @@ $(TARGET)/released/%/kat-agent: | libraries
 	git show $(or $(LOCK_OF),$*):Cargo.lock >'$(@D)/source/Cargo.lock'
 	$(LINKED) cd '$(@D)/source' && $(call apart,released/$*/source/target) \
 		cargo build $(if $(LOCK_OF),,--locked) --release \
-		--config profile.release.package.kat-proto.strip=true \
+		--config profile.release.opt-level=2 --config profile.release.package.kat-proto.strip=true \
 		$(call level,0,kat kat-server kat-upkeep $(HOT))
 	cp '$(@D)/source/target/release/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
 

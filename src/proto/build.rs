@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .protoc_arg("--experimental_allow_proto3_optional")
         .bytes(".")
         .btree_map(".kat.archive")
-        .compile_protos(&files, &folders)?;
+        .compile_protos(&files, &folders)
+        .map_err(|why| format!("`make deps` installs protoc and its includes: {why}"))?;
     Ok(())
 }

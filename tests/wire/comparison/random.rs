@@ -270,7 +270,8 @@ fn random_requests_to_a_learner_make_no_difference() {
 #[test]
 fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
     if runs_slow_test() {
-        run(|| (Tested::follower(Program::Etcd), Tested::follower_of_stock()), SEQUENCES);
+        let start: Start = || (Tested::follower(Program::Etcd), Tested::follower_of_stock());
+        run(start, sequences_of_clusters());
     }
 }
 
@@ -278,7 +279,8 @@ fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
 #[test]
 fn random_requests_make_no_difference_between_stock_etcds() {
     if runs_slow_test() {
-        run(|| (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into()), SEQUENCES);
+        let start: Start = || (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into());
+        run(start, sequences_of_clusters());
     }
 }
 
