@@ -114,6 +114,18 @@ const BANS: &[Ban] = &[
         instead: "the simulator runs this: use `Host` or `Network`",
     },
     Ban {
+        words: &[
+            "Endpoint::from_static",
+            "Endpoint::from_shared",
+            "http2_only(true)",
+            ".http2()",
+            "conn::http2",
+        ],
+        inside: &["src/"],
+        except: &["src/net/http2.rs"],
+        instead: "all HTTP/2 servers and clients take their settings from net/http2.rs",
+    },
+    Ban {
         words: &["dbg!", "todo!", "unimplemented!"],
         inside: ALL,
         except: &[],

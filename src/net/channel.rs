@@ -12,15 +12,9 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use crate::connector::{Connector, page};
+use crate::http2;
 use crate::io::AnyIo;
 use crate::tls::{ClientTls, await_acceptance, name_refusal};
-
-/// The silence before a ping, on a connection with open calls; etcd refuses more than one in 5 s.
-const PING_EVERY: Duration = Duration::from_secs(6);
-
-/// The time for the answer to a ping; then the connection is closed. It is the client's default
-/// request timeout, so that a connection that serves calls stays open.
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for a connection with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,13 +22,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a longer TLS handshake, a call has no time for the round trip that detects a refused
 /// certificate. A refusal then shows as a broken connection.
 const SLOW_HANDSHAKE: Duration = Duration::from_millis(1500);
-
-/// The URL for tonic, which refuses `https` if another crate has turned on its own TLS.
-const UNUSED_URL: &str = "http://unused";
-
-/// The window of a connection whose unread streams must not block the others. Each stream has a
-/// window of its own, which limits the memory.
-pub const WINDOW_BYTES: u32 = 1 << 30;
 
 /// Makes a channel to an endpoint, which connects with its first call. An endpoint with
 /// `https` needs the TLS options; one without a scheme is reached without TLS.
@@ -76,18 +63,12 @@ impl Dialer {
 
     /// Makes a channel that waits for a slow server, and sends its first request at once.
     pub fn plain(&self) -> Channel {
-        self.channel(Endpoint::from_static(UNUSED_URL), Duration::MAX, Duration::ZERO)
+        self.channel(http2::channel(), Duration::MAX, Duration::ZERO)
     }
 
     /// Makes a channel that fails if the server stops answering, or refuses the client certificate.
     pub fn monitored(&self) -> Channel {
-        let builder = Endpoint::from_static(UNUSED_URL)
-            .http2_keep_alive_interval(PING_EVERY)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .initial_connection_window_size(WINDOW_BYTES)
-            // Late frames of dropped streams count as errors, which would close the connection.
-            .http2_max_local_error_reset_streams(None);
-        self.channel(builder, CONNECT_TIMEOUT, SLOW_HANDSHAKE)
+        self.channel(http2::monitored_channel(), CONNECT_TIMEOUT, SLOW_HANDSHAKE)
     }
 
     fn channel(&self, builder: Endpoint, limit: Duration, slow_after: Duration) -> Channel {

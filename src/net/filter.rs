@@ -32,6 +32,9 @@ pub trait Filter {
     /// Runs after every attempt to write.
     fn on_write(&mut self, _is_ready: bool) {}
 
+    /// Sees the bytes that a write has accepted.
+    fn on_sent(&mut self, _bytes: &[u8]) {}
+
     /// Runs after a successful flush.
     fn on_flushed(&mut self, _cx: &Context<'_>) {}
 
@@ -73,6 +76,9 @@ impl<I: AsyncWrite + Unpin, F: Filter + Unpin> AsyncWrite for Filtered<I, F> {
         }
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
         self.filter.on_write(written.is_ready());
+        if let Poll::Ready(Ok(count)) = written {
+            self.filter.on_sent(&bytes[..count]);
+        }
         written
     }
 
@@ -84,6 +90,13 @@ impl<I: AsyncWrite + Unpin, F: Filter + Unpin> AsyncWrite for Filtered<I, F> {
         self.filter.check(cx)?;
         let written = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
         self.filter.on_write(written.is_ready());
+        if let Poll::Ready(Ok(mut left)) = written {
+            for slice in slices {
+                let count = left.min(slice.len());
+                self.filter.on_sent(&slice[..count]);
+                left -= count;
+            }
+        }
         written
     }
 

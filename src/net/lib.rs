@@ -7,13 +7,15 @@
 //!
 //! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `dns.rs` asks name
 //! servers for SRV and PTR records. `io.rs` boxes a connection of any type, and `filter.rs` adds
-//! hooks to one. This crate is a part of `kat`, and promises nothing by itself.
+//! hooks to one. `http2.rs` has the HTTP/2 settings of all servers and clients. This crate is a
+//! part of `kat`, and promises nothing by itself.
 
 pub mod channel;
 pub mod connector;
 pub mod dial;
 pub mod dns;
 pub mod filter;
+pub mod http2;
 pub mod io;
 pub mod resolver;
 pub mod tls;

@@ -62,7 +62,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "chunked",
         ],
     ),
-    ("net", &["channel", "connector", "dial", "resolver tls", "dns filter io"]),
+    ("net", &["channel", "connector", "dial", "resolver tls", "dns filter http2 io"]),
 ];
 
 /// Files that import a module above their own, and that module. This list only shrinks.

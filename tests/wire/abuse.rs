@@ -12,6 +12,7 @@ mod limit;
 mod ordinary;
 mod peak;
 mod readers;
+mod resets;
 mod unauthorized;
 mod work;
 
@@ -30,12 +31,22 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use super::server::Server;
+use super::server::{Builder, Program, Server};
 
 /// How long one answer may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const MIB: u64 = 1 << 20;
+
+/// The HTTP/2 preface with empty settings.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// A gRPC proxy in front of a member.
+fn proxy(member: &Server) -> Builder {
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let flags = ["grpc-proxy", "start", "--listen-addr=127.0.0.1:CLIENT", &endpoints];
+    Server::builder(Program::Kat).no_defaults().flags(&flags).ready_when("started gRPC proxy")
+}
 
 /// A message with the prefix of a gRPC frame.
 fn framed(message: &impl Message) -> Bytes {

@@ -24,4 +24,4 @@ pub(crate) mod respond;
 pub mod version;
 
 pub use kat_net::{channel, dns, tls};
-pub(crate) use kat_net::{connector, dial, filter, io, resolver};
+pub(crate) use kat_net::{connector, dial, filter, http2, io, resolver};

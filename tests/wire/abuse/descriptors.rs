@@ -1,14 +1,13 @@
 //! Idle connections: silent ones are closed, and all together leave enough file descriptors
 //! for the store.
 
+use hyper::client::conn::http1::handshake;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::server::{CLIENT, EXTRA, PEER, Program};
-
-/// The HTTP/2 preface with empty settings.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+use crate::server::{CLIENT, EXTRA, PEER};
 
 #[tokio::test]
 async fn idle_connections_leave_descriptors_for_the_store() {
@@ -63,5 +62,43 @@ async fn silent_connections_are_closed_on_every_port() {
     });
     for closed in silent {
         timeout(TIMEOUT, closed).await.expect("the server closes it").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_flood_without_requests_does_not_displace_a_served_client_on_any_port() {
+    const FILES_MAX: usize = 256;
+    let flooded = async |port: u16, beginning: &[u8]| {
+        let connect = async || TcpStream::connect(("127.0.0.1", port)).await.expect("it accepts");
+        let (mut served, connection) = handshake(TokioIo::new(connect().await)).await.unwrap();
+        tokio::spawn(connection);
+        let mut ask = async || {
+            let request = http::Request::get("/health").header("host", "localhost");
+            served.ready().await?;
+            let response = served.send_request(request.body(String::new()).unwrap()).await?;
+            axum::body::to_bytes(axum::body::Body::new(response.into_body()), usize::MAX)
+                .await
+                .ok();
+            hyper::Result::Ok(())
+        };
+        ask().await.unwrap();
+        let mut flood = Vec::new();
+        for _ in 0..100 {
+            let mut stream = connect().await;
+            // The server may have closed it already.
+            stream.write_all(beginning).await.ok();
+            flood.push(stream);
+        }
+        timeout(TIMEOUT, flood[2].read_to_end(&mut Vec::new())).await.expect("it is closed").ok();
+        ask().await.unwrap_or_else(|why| panic!("{port}, {beginning:?}: {why}"));
+    };
+    for beginning in [&b""[..], PREFACE] {
+        let member = Server::quiet(Program::Kat).flags(&["--listen-metrics-urls=EXTRA_URL"]);
+        let member = member.files_max(FILES_MAX).start();
+        let proxy = proxy(&member).files_max(FILES_MAX).start();
+        // The proxy comes first: its check needs a connection to the member.
+        flooded(proxy.port(CLIENT), beginning).await;
+        let ports = [CLIENT, PEER, EXTRA].map(|port| flooded(member.port(port), beginning));
+        futures::future::join_all(ports).await;
     }
 }

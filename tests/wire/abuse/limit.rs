@@ -134,7 +134,7 @@ fn no_greedy_client_takes_a_member_above_its_limit() {
     }
 }
 
-/// h2 remembers each stream that the server has reset; `Cargo.toml` says what depends on that.
+/// h2 would remember each stream that the server resets.
 #[test]
 fn calls_that_are_refused_before_their_end_leave_no_memory_behind() {
     let server = limited("256MiB");

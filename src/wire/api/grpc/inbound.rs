@@ -17,10 +17,11 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{FutureExt as _, StreamExt as _};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use crate::api::grpc::lingering::Lingering;
 use crate::api::memory::intake::{Intake, stream_window_bytes};
 use kat_core::replica::Meter;
 
@@ -32,7 +33,7 @@ const CHUNK_BYTES: usize = 2 << 10;
 /// The body of a request.
 pub(crate) enum Inbound {
     /// The call reads it from the connection.
-    Direct(Incoming),
+    Direct(Lingering),
     /// The gateway makes it of JSON.
     Gateway(axum::body::Body),
     /// A task reads it ahead.
@@ -64,7 +65,7 @@ impl Inbound {
 
 /// Passes a body on in chunks, until it ends or the call does.
 async fn read_ahead(
-    mut body: Incoming,
+    mut body: Lingering,
     mut tx: mpsc::Sender<Bytes>,
     intake: Arc<Intake>,
 ) -> Result<(), BoxError> {

@@ -6,6 +6,7 @@
 //!
 //! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses.
 //! - `inbound.rs` counts the bytes of requests that a call has not read.
+//! - `lingering.rs` lets a client finish a request whose call has ended.
 //! - `stream.rs` counts open calls, and ends streams at their deadline.
 //! - `counted_body.rs` counts what the client has not read, and `byte_counter.rs` all messages.
 //! - `request_log.rs` logs slow calls.
@@ -16,6 +17,7 @@ pub(super) mod direct;
 pub(super) mod dispatch;
 pub(super) mod handlers;
 pub(super) mod inbound;
+pub(super) mod lingering;
 pub(super) mod metadata;
 pub(super) mod request;
 pub(super) mod request_log;

@@ -4,28 +4,28 @@
 //! a connection also waits until the process has memory for it. That is measured and not estimated:
 //! an idle connection takes a fraction of what a busy one can. A probe never waits for memory.
 //!
-//! At either limit, the connection that has had no request for longest is closed for the new one.
+//! At either limit, an unused connection is closed for the new one (`usage.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::limit::{ConnectionLimit, ConnectionSlot};
-use super::usage::{Unused, Usage};
+use super::usage::{Stage, Unused, Usage};
 use crate::api::memory::intake::CONNECTION_BYTES;
 use crate::api::metrics::registry::Gauge;
+use crate::net::http2::Role;
 use kat_core::budget;
 
 /// One connection for so many bytes of a memory limit is served, whatever else takes memory.
 const ASSURED_BYTES_EACH: u64 = 128 << 10;
 /// The connections that may wait for memory. Then the oldest is refused: the next may be a probe.
 const WAITING_MAX: usize = 256;
-/// A connection makes room only after so long without a request.
-const UNUSED_MIN: Duration = Duration::from_secs(1);
+/// How often a waiting connection looks for memory.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// The beginnings of the paths that are served without a wait.
@@ -51,7 +51,7 @@ pub(crate) struct ClientSlot {
 
 impl ClientLimit {
     pub(crate) fn new() -> Arc<ClientLimit> {
-        let (unused, admitted, queue) = Default::default();
+        let (unused, (admitted, queue)) = (Unused::new(Role::Calls), Default::default());
         Arc::new(ClientLimit { files: ConnectionLimit::of_clients(), unused, admitted, queue })
     }
 
@@ -90,17 +90,14 @@ impl ClientLimit {
         let waiting = || self.unused.count().saturating_sub(self.admitted.load(Ordering::Relaxed));
         while WAITING_MAX <= waiting()
             && self.free_by_memory(1) == 0
-            && !self.unused.end_one(UNUSED_MIN, |it| !it.is_admitted.load(Ordering::Relaxed))
+            && !self.unused.end_one(|it| !it.is_admitted.load(Ordering::Relaxed))
         {
             sleep(LOOK_EVERY).await;
         }
         loop {
             let open = self.unused.count();
             self.files.warn_if_none(self.files.free().min(self.free_by_memory(open / 7 + 2)), open);
-            if self.files.is_full() {
-                self.unused.end_one(UNUSED_MIN, |_| true);
-            }
-            if let Ok(slot) = timeout(5 * LOOK_EVERY, self.files.take()).await {
+            if let Some(slot) = self.unused.make_room(&self.files, self.files.take()).await {
                 return slot;
             }
         }
@@ -127,6 +124,7 @@ impl ClientSlot {
 
     /// Waits until the connection has its memory. Returns false if it must end first.
     pub(super) async fn wait(&self) -> bool {
+        self.usage.reach(Stage::Used);
         tokio::select! {
             biased;
             () = self.admit() => true,
@@ -142,7 +140,7 @@ impl ClientSlot {
         if is_admitted(&self.usage) {
             return;
         }
-        while limit.free_by_memory(1) == 0 && !limit.unused.end_one(UNUSED_MIN, is_admitted) {
+        while limit.free_by_memory(1) == 0 && !limit.unused.end_one(is_admitted) {
             limit.files.warn_if_none(0, limit.admitted.load(Ordering::Relaxed));
             sleep(LOOK_EVERY).await;
         }

@@ -14,12 +14,12 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::{self, Builder};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::api::client::ClientInfo;
 use crate::api::gateway::Gateway;
@@ -27,6 +27,7 @@ use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::lingering::Lingering;
 use crate::api::grpc::metadata::drop_unread;
 use crate::api::grpc::response::Body;
 use crate::api::grpc::services::Services;
@@ -36,13 +37,15 @@ use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::Responses;
 use crate::api::listen::listener::Protocols;
+use crate::api::listen::resets::ResetGuard;
 use crate::api::listen::usage::{Holding, OpenRequest};
 use crate::api::memory::chunks::CHUNK_BYTES;
-use crate::api::memory::intake::{self, CONNECTION_WINDOW_BYTES, stream_window_bytes};
+use crate::api::memory::intake::{self, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
-use crate::net::channel::{WINDOW_BYTES, lazy_channel};
+use crate::net::channel::lazy_channel;
 use crate::net::filter::{Filter, Filtered};
+use crate::net::http2::{self, Role};
 use crate::net::respond::refuse;
 use kat_core::budget;
 use kat_core::replica::{Flow, Meter};
@@ -63,35 +66,47 @@ const STREAMS_MAX: usize = 1 << 16;
 /// How long open requests may take to finish when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The streams of a connection without calls: an HTTP client has a few requests open at once.
+const PAGE_STREAMS_MAX: usize = 16;
+
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
-
-/// The headers of one request over HTTP/2.
-const HEADERS_BYTES_MAX: u32 = 64 << 10;
 
 /// The size of the headers of one request over HTTP/1.1; Go's limit. hyper's buffers for a
 /// connection grow to it, so it follows a memory limit.
 fn head_bytes_max() -> usize {
-    budget::scaled((1 << 20) + (4 << 10)).max(HEADERS_BYTES_MAX as usize)
+    budget::scaled((1 << 20) + (4 << 10)).max(64 << 10)
 }
 
 /// The number of headers of one request over HTTP/1.1; memory for all is reserved.
 const HEADERS_MAX: usize = 1000;
 
-/// Streams that a client has opened and reset before the server looked at them. A client
-/// with more is disconnected. Ordinary clients cancel many at once.
-const RESETS_MAX: usize = 4096;
-
 /// The buffer of an in-memory connection in each direction; then the sender waits.
 const MEMORY_BYTES: usize = 256 << 10;
 
-/// The settings of connections that may speak HTTP/1.1 and HTTP/2.
-pub(crate) fn protocol(options: &Options) -> Builder<TokioExecutor> {
-    protocol_on(TokioExecutor::new(), options)
+/// The HTTP/2 settings of a listener.
+pub(super) fn settings(role: Role, options: &Options) -> http2::Server {
+    let streams_max =
+        if role == Role::Calls { budget::scaled(STREAMS_MAX) } else { PAGE_STREAMS_MAX };
+    http2::Server {
+        role,
+        streams_max: options.streams_max.min(u32::try_from(streams_max).unwrap_or(u32::MAX)),
+        stream_window_bytes: stream_window_bytes(),
+        send_buffer_bytes: None,
+        ping_every: options.ping_every,
+        ping_timeout: options.ping_timeout,
+    }
 }
 
-fn protocol_on<E>(executor: E, options: &Options) -> Builder<E> {
-    let streams_max = u32::try_from(budget::scaled(STREAMS_MAX)).unwrap_or(u32::MAX);
+/// Puts the filters between a client's socket and hyper.
+pub(super) fn filtered(io: impl AnyIo, streams_max: u32) -> TokioIo<impl AnyIo> {
+    let io = Filtered { io, filter: AuthorityRewriter::default() };
+    let io = Filtered { io, filter: FrameMerger::default() };
+    TokioIo::new(Filtered { io, filter: ResetGuard::new(streams_max) })
+}
+
+/// The settings of connections that may speak HTTP/1.1 and HTTP/2.
+pub(super) fn protocol<E>(executor: E, http2: &http2::Server) -> Builder<E> {
     let mut builder = Builder::new(executor);
     builder
         .http1()
@@ -100,20 +115,7 @@ fn protocol_on<E>(executor: E, options: &Options) -> Builder<E> {
         .title_case_headers(true)
         .max_buf_size(head_bytes_max())
         .max_headers(HEADERS_MAX);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(stream_window_bytes())
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(options.streams_max.min(streams_max))
-        .max_header_list_size(HEADERS_BYTES_MAX)
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        // No limit: hyper counts over the whole life of a connection, which may be a year,
-        // and also counts requests that end after their response was sent.
-        .max_local_error_reset_streams(None)
-        .keep_alive_interval(Some(options.ping_every).filter(|every| !every.is_zero()))
-        .keep_alive_timeout(options.ping_timeout)
-        .auto_date_header(false);
+    http2.configure(&mut builder);
     builder
 }
 
@@ -149,19 +151,21 @@ pub(crate) struct Shared {
     /// The routes, with the JSON gateway.
     routes: Routes,
     protocol: Builder<Inheriting>,
+    streams_max: u32,
 }
 
 impl Shared {
     /// Makes the routes and settings for the services of a member.
     pub(crate) fn new(services: Arc<Services>) -> Shared {
         let routes = Routes::new(Arc::clone(&services.member));
-        let mut protocol = protocol_on(Inheriting, &services.member.options);
+        let mut http2 = settings(Role::Calls, &services.member.options);
+        http2.send_buffer_bytes = services.member.pool.as_ref().map(|_| CHUNK_BYTES);
+        let mut protocol = protocol(Inheriting, &http2);
         if services.member.pool.is_some() {
-            protocol.http2().max_send_buf_size(CHUNK_BYTES);
             // Otherwise hyper copies each chunk into a buffer that never shrinks.
             protocol.http1().writev(true);
         }
-        Shared { services, routes, protocol }
+        Shared { services, routes, protocol, streams_max: http2.streams_max }
     }
 }
 
@@ -282,7 +286,7 @@ pub(crate) async fn serve(
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
         // In a box, or each future on its way would hold two copies.
-        let request = Box::new(request.map(Inbound::Direct));
+        let request = Box::new(Lingering::wrap(request).map(Inbound::Direct));
         let slot = slot.clone();
         async move {
             let waiting = slot.as_ref().filter(|slot| slot.must_wait(request.uri().path()));
@@ -298,8 +302,7 @@ pub(crate) async fn serve(
             Ok::<_, Infallible>(due.with(response.map(|body| Holding::new(body, open))))
         }
     });
-    let io = Filtered { io, filter: AuthorityRewriter::default() };
-    let io = TokioIo::new(Filtered { io, filter: FrameMerger::default() });
+    let io = filtered(io, shared.streams_max);
     flow.scope(async {
         match protocols {
             Protocols::Grpc => {
@@ -381,10 +384,7 @@ pub(crate) fn channel_to(
         tokio::spawn(boxed(Meter::default().scope(connection)));
         boxed(std::future::ready(Ok(Box::new(theirs) as Box<dyn AnyIo>)))
     });
-    let builder = Endpoint::from_static("http://in-memory")
-        .initial_connection_window_size(WINDOW_BYTES)
-        .http2_max_local_error_reset_streams(None);
-    lazy_channel(&builder, connector)
+    lazy_channel(&http2::channel(), connector)
 }
 
 /// Counts the bytes that a connection receives, and notes whether it has sent any.

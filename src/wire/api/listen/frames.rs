@@ -5,7 +5,8 @@
 //! clients with many leases send one such frame for each lease at once, and read the
 //! responses later; etcd only limits them by flow control. So consecutive frames of one
 //! stream are merged into one. Flow control then limits the memory, and h2's limit affects
-//! only clients that spread tiny frames over many streams.
+//! only clients that spread tiny frames over many streams. Empty frames, which some proxies send,
+//! are left out: h2 allows only 100 surplus ones in the life of a connection.
 //!
 //! h2 also reads for as long as there are bytes. A client that cancels thousands of calls
 //! at once would then reach the limit of streams that are reset before they are served. So
@@ -22,8 +23,8 @@ use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
 use crate::net::filter::Filter;
 
 /// The frame type DATA, and its flags.
-const DATA: u8 = 0;
-const END_STREAM: u8 = 0x1;
+pub(super) const DATA: u8 = 0;
+pub(super) const END_STREAM: u8 = 0x1;
 const PADDED: u8 = 0x8;
 
 /// Frames up to this size are merged. HTTP/2 always allows frames of 16 KiB.
@@ -64,13 +65,13 @@ struct OpenFrame {
     stream: [u8; 4],
 }
 
-fn length(head: &[u8; HEAD_BYTES]) -> usize {
+/// Returns the length of a frame's payload.
+pub(super) fn length(head: &[u8; HEAD_BYTES]) -> usize {
     usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2])
 }
 
 impl Frames {
-    /// Merges the frames within received bytes; returns how many bytes are left, which is
-    /// zero only if none were received.
+    /// Merges the frames within received bytes; returns how many bytes are left.
     fn merge(&mut self, bytes: &mut [u8]) -> usize {
         let mut from = self.skip_preface(bytes);
         if self.is_other {
@@ -100,6 +101,10 @@ impl Frames {
             let is_whole = self.left <= bytes.len() - from - HEAD_BYTES;
             let is_small = is_whole && (1..=SMALL_BYTES_MAX).contains(&self.left);
             let [_, _, _, kind, flags, stream @ ..] = head;
+            if (kind, flags, self.left) == (DATA, 0, 0) {
+                from += HEAD_BYTES;
+                continue;
+            }
             if kind != DATA || flags & PADDED != 0 || !is_small {
                 shift(bytes, (&mut from, &mut to), HEAD_BYTES);
                 open = None;
@@ -156,23 +161,31 @@ impl Filter for FrameMerger {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.uncharged >= UNIT_BYTES {
-            ready!(coop::poll_proceed(cx)).made_progress();
-            self.uncharged -= UNIT_BYTES;
+        loop {
+            while self.uncharged >= UNIT_BYTES {
+                ready!(coop::poll_proceed(cx)).made_progress();
+                self.uncharged -= UNIT_BYTES;
+            }
+            let begin = buffer.filled().len();
+            ready!(Pin::new(&mut *io).poll_read(cx, buffer))?;
+            let bytes = &mut buffer.filled_mut()[begin..];
+            let (received, left) = (bytes.len(), self.frames.merge(bytes));
+            self.uncharged += received;
+            buffer.set_filled(begin + left);
+            // A read without bytes means the end of the connection.
+            if left > 0 || received == 0 {
+                return Poll::Ready(Ok(()));
+            }
         }
-        let begin = buffer.filled().len();
-        ready!(Pin::new(io).poll_read(cx, buffer))?;
-        let bytes = &mut buffer.filled_mut()[begin..];
-        self.uncharged += bytes.len();
-        let left = self.frames.merge(bytes);
-        buffer.set_filled(begin + left);
-        Poll::Ready(Ok(()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt as _;
+
     use super::*;
+    use crate::net::filter::Filtered;
 
     const HEADERS: u8 = 1;
     const PING: u8 = 6;
@@ -212,7 +225,6 @@ mod tests {
         for chunk in bytes.chunks(chunk_bytes) {
             let mut chunk = chunk.to_vec();
             let left = frames.merge(&mut chunk);
-            assert!(left > 0, "zero bytes would mean the end of the connection");
             out.extend_from_slice(&chunk[..left]);
         }
         out
@@ -273,9 +285,20 @@ mod tests {
             let out = decode(&merged(&bytes, chunk_bytes));
             assert_eq!(meaning(&out), meaning(&frames), "{chunk_bytes}");
         }
-        assert_eq!(decode(&merged(&bytes, bytes.len())).len(), frames.len() - 2);
+        assert_eq!(decode(&merged(&bytes, bytes.len())).len(), frames.len() - 3);
         let padded = encode(&[(DATA, 0, 1, vec![1]), (DATA, PADDED, 1, vec![1, 5, 0])]);
         assert_eq!(merged(&padded, padded.len()), padded);
+    }
+
+    #[tokio::test]
+    async fn a_read_of_only_empty_frames_is_not_the_end_of_the_connection() {
+        let empty = encode(&vec![(DATA, 0, 1, vec![]); 3]);
+        let last = encode(&[(DATA, END_STREAM, 1, vec![])]);
+        let (empty, end) = (&empty[PREFACE.len()..], &last[PREFACE.len()..]);
+        let io = PREFACE.chain(empty).chain(end);
+        let mut read = Vec::new();
+        Filtered { io, filter: FrameMerger::default() }.read_to_end(&mut read).await.unwrap();
+        assert_eq!(read, last);
     }
 
     #[test]

@@ -9,10 +9,11 @@ use crate::api::client::ClientInfo;
 use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::connection::{self, Shared};
 use crate::api::listen::listener::{Accepted, ListenerConfig};
+use crate::api::listen::usage::{Stage, Usage};
 use crate::net::io::AnyIo;
 use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 
-/// How long a handshake may take. Other clients do not wait for it.
+/// How long the first byte and a TLS handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it closes, or until one second after its slot has ended.
@@ -23,50 +24,40 @@ pub(crate) async fn serve(
     config: ListenerConfig,
 ) {
     let stop = slot.usage.end.clone();
-    let slot = Some(Arc::new(slot));
-    let client = plain(&accepted);
-    let protocols = config.protocols;
-    match (accepted, &config.tls) {
-        (accepted, None) => {
-            connection::serve(shared, accepted.into_any(), slot, client, protocols, stop).await;
-        }
-        (accepted, Some(_)) => {
-            // Boxed, so that connections without TLS do not take its memory.
-            let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config))).await;
-            if let Some(Some((io, mut client))) = shown {
-                let certificates = &shared.services.certificates;
-                let _open =
-                    client.certificate.take().map(|it| certificates.see(*it, Instant::now()));
-                connection::serve(shared, io, slot, client, protocols, stop).await;
-            }
-        }
-    }
+    // Boxed, so that open connections do not keep its memory.
+    let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config, &slot.usage))).await;
+    let Some(Some((io, mut client))) = shown else { return };
+    let certificates = &shared.services.certificates;
+    let _open = client.certificate.take().map(|it| certificates.see(*it, Instant::now()));
+    connection::serve(shared, io, Some(Arc::new(slot)), client, config.protocols, stop).await;
 }
 
-/// Does the TLS handshake if the listener is configured for TLS; `None` if the client is
-/// rejected.
-pub(crate) async fn identify(
+/// Waits for the first byte, and does the TLS handshake if the listener is configured for TLS;
+/// `None` if the client is rejected.
+pub(super) async fn identify(
     accepted: Accepted,
     config: &ListenerConfig,
+    usage: &Usage,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
-    let plain = plain(&accepted);
-    let Some(tls) = &config.tls else { return Some((accepted.into_any(), plain)) };
-    let remote = accepted.name();
+    let (plain, remote) = (plain(&accepted), accepted.name());
     let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
-        match (is_secured(&accepted).await?, config.accepts_plain) {
-            (true, _) => secure(accepted, tls, &remote).await,
-            (false, true) => Some((accepted.into_any(), plain)),
-            (false, false) => {
+        match (is_secured(&accepted).await?, &config.tls) {
+            (true, Some(tls)) => {
+                usage.reach(Stage::Handshake);
+                secure(accepted, tls, &remote).await
+            }
+            (false, Some(tls)) if !config.accepts_plain => {
                 tls.log_rejected(&remote, "the first bytes are not a TLS handshake");
                 None
             }
+            _ => Some((accepted.into_any(), plain)),
         }
     });
-    let Ok(shown) = shown.await else {
+    let shown = shown.await;
+    if let (Err(_), Some(tls)) = (&shown, &config.tls) {
         tls.log_rejected(&remote, "the handshake took too long");
-        return None;
-    };
-    shown
+    }
+    shown.ok()?.inspect(|_| usage.reach(Stage::Connected))
 }
 
 /// A client before any handshake: only its address is known.

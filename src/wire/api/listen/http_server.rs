@@ -9,17 +9,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::TokioExecutor;
 use hyper_util::server::conn::auto;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::api::grpc::counted_body::count;
+use crate::api::grpc::lingering::Lingering;
 use crate::api::grpc::response::Body;
 use crate::api::http::guard::Secured;
-use crate::api::listen::authority::AuthorityRewriter;
-use crate::api::listen::connection::{self, protocol};
+use crate::api::listen::connection::{self, filtered, protocol, settings};
 use crate::api::listen::half_close::Responses;
 use crate::api::listen::handshake::identify;
 use crate::api::listen::limit::ConnectionLimit;
@@ -27,12 +27,10 @@ use crate::api::listen::listener::{Accepted, Listener, ListenerConfig};
 use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
-use crate::net::filter::Filtered;
+use crate::net::http2::Role;
 use kat_core::tasks::boxed;
 
-/// HTTP/2 streams of a connection: an HTTP client has a few requests open at once.
-const STREAMS_MAX: u32 = 16;
-/// The same of a client that makes calls; each of its watchers may have a stream.
+/// HTTP/2 streams of a client that makes calls; each of its watchers may have a stream.
 const CALLS_MAX: u32 = 4096;
 
 /// Serves routes on a listener until one second after `stop`.
@@ -42,25 +40,13 @@ pub fn serve_pages(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
-        serve(listener, routes, stop, &ConnectionLimit::of_pages(), limits).await;
+        serve(listener, routes, stop, &ConnectionLimit::of_pages(), Role::Pages).await;
     })
 }
 
 /// Serves routes for client calls, which have no time limit.
 pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
-    let limits = Limits { streams: CALLS_MAX, idle: None };
-    serve(listener, routes, stop, &ConnectionLimit::of_clients(), limits).await;
-}
-
-/// The limits of a connection.
-#[derive(Clone, Copy)]
-struct Limits {
-    /// HTTP/2 streams.
-    streams: u32,
-    /// How long it may stay open without another request. Then it also makes room for another
-    /// connection while it has none.
-    idle: Option<Duration>,
+    serve(listener, routes, stop, &ConnectionLimit::of_clients(), Role::Calls).await;
 }
 
 /// What a connection holds: bytes of responses, and its slot.
@@ -74,25 +60,21 @@ async fn serve(
     routes: axum::Router,
     stop: CancellationToken,
     open: &ConnectionLimit,
-    limits: Limits,
+    role: Role,
 ) {
     let config = listener.config.clone();
-    let (total, unused) = (Arc::default(), Arc::<Unused>::default());
+    let (total, unused) = (Arc::default(), Unused::new(role));
     let spawn = |connections: &TaskTracker, accepted, slot, stop| {
-        if limits.idle.is_some() {
-            unused.make_room(open);
-        }
         let unsent = Unsent::new(Arc::clone(&total));
         let held = Held { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
-        let serving =
-            serve_connection(routes.clone(), accepted, config.clone(), stop, limits, held);
+        let serving = serve_connection(routes.clone(), accepted, config.clone(), stop, role, held);
         connections.spawn(boxed(async move {
             serving.await;
             drop(slot);
         }));
         Ok(())
     };
-    listener.accept_all(stop, || open.acquire(), spawn).await;
+    listener.accept_all(stop, || unused.acquire(open), spawn).await;
 }
 
 /// Serves routes on one connection.
@@ -101,11 +83,11 @@ async fn serve_connection(
     accepted: Accepted,
     config: ListenerConfig,
     stop: CancellationToken,
-    limits: Limits,
+    role: Role,
     Held { unsent, usage }: Held,
 ) {
     let identified = tokio::select! {
-        identified = identify(accepted, &config) => identified,
+        identified = identify(accepted, &config, &usage) => identified,
         () = usage.displaced() => None,
         () = stop.cancelled() => None,
     };
@@ -115,7 +97,8 @@ async fn serve_connection(
     let (has_request, asked) = (Arc::clone(&received), Arc::clone(&requests));
     let (counted, responses) = (Arc::clone(&usage), Responses::default());
     let io = responses.connection(io);
-    let service = service_fn(move |mut request: http::Request<Incoming>| {
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        let mut request = Lingering::wrap(request);
         let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
@@ -130,26 +113,34 @@ async fn serve_connection(
             Ok::<_, Infallible>(due.with(count(&unsent, response.map(body))))
         }
     });
-    let protocol = protocol(&Options { streams_max: limits.streams, ..Options::default() });
-    let io = TokioIo::new(Filtered { io, filter: AuthorityRewriter::default() });
-    let connection = protocol.serve_connection(io, service);
+    let http2 = settings(role, &Options { streams_max: CALLS_MAX, ..Options::default() });
+    let protocol = protocol(TokioExecutor::new(), &http2);
+    let connection = protocol.serve_connection(filtered(io, http2.streams_max), service);
     let close = auto::Connection::graceful_shutdown;
+    let stop = stop.child_token();
+    let displaced = async {
+        usage.displaced().await;
+        // A call that is on its way gets its response. A probe must not wait for that.
+        if role == Role::Calls {
+            stop.cancel();
+            std::future::pending::<()>().await;
+        }
+    };
     tokio::select! {
         () = connection::run(connection, close, &received, &stop) => {}
-        () = idle(&requests, limits.idle) => {}
-        () = usage.displaced() => {}
+        () = idle(&requests), if role == Role::Pages => {}
+        () = displaced => {}
     }
 }
 
 /// How long an HTTP connection may stay open without another request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns after this time without a new request.
-async fn idle(requests: &AtomicU64, timeout: Option<Duration>) {
-    let Some(timeout) = timeout else { return std::future::pending().await };
+/// Returns after that time without a new request.
+async fn idle(requests: &AtomicU64) {
     let mut before = 0;
     loop {
-        tokio::time::sleep(timeout).await;
+        tokio::time::sleep(IDLE_TIMEOUT).await;
         let now = requests.load(Ordering::Relaxed);
         if now == before {
             return;
@@ -177,8 +168,7 @@ mod tests {
         let stop = CancellationToken::new();
         let until = stop.clone();
         let serving = tokio::spawn(async move {
-            let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
-            serve(listener.into(), routes, until, &ConnectionLimit::new(8), limits).await;
+            serve(listener.into(), routes, until, &ConnectionLimit::new(8), Role::Pages).await;
         });
         let work = async {
             let mut silent = Vec::new();

@@ -7,7 +7,8 @@
 //! what the library refuses: `authority.rs` with `hpack.rs`, and `frames.rs`; `net/filter.rs` is
 //! what they have in common. Listeners that serve only HTTP are in `http_server.rs` and
 //! `peer_server.rs`. Unused connections make room for new ones (`usage.rs`). All listeners
-//! answer a client that has closed its sending side (`half_close.rs`).
+//! answer a client that has closed its sending side (`half_close.rs`), and limit the memory of
+//! reset streams (`resets.rs`). The HTTP/2 settings are in `net/http2.rs`.
 
 pub(super) mod authority;
 pub(super) mod clients;
@@ -20,5 +21,6 @@ pub(super) mod http_server;
 pub(super) mod limit;
 pub(super) mod listener;
 pub(super) mod peer_server;
+mod resets;
 pub(super) mod usage;
 pub(super) mod workers;

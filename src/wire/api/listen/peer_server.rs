@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -20,13 +20,16 @@ use tower::ServiceExt as _;
 
 use crate::api::client::ClientInfo;
 use crate::api::http::guard::Secured;
-use crate::api::listen::connection::{self, protocol};
+use crate::api::listen::connection::{self, protocol, settings};
 use crate::api::listen::half_close::Responses;
 use crate::api::listen::handshake::identify;
 use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::{Accepted, Listener};
+use crate::api::listen::resets::ResetGuard;
 use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
+use crate::net::filter::Filtered;
+use crate::net::http2::Role;
 use crate::net::io::AnyIo;
 use crate::net::tls::Revoked;
 use kat_core::tasks::boxed;
@@ -37,9 +40,6 @@ const UNUSED_MAX: Duration = Duration::from_secs(10);
 /// How long a member may leave what was sent without an acknowledgement, or read nothing;
 /// etcd's number.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
-
-/// HTTP/2 streams of a connection. Members speak HTTP/1.1.
-const STREAMS_MAX: u32 = 16;
 
 /// Serves a listener until one second after `stop`.
 pub(crate) async fn serve_peers(
@@ -59,9 +59,8 @@ async fn serve_some(
     limit: &ConnectionLimit,
     stop: CancellationToken,
 ) {
-    let (config, unused) = (listener.config.clone(), Arc::<Unused>::default());
+    let (config, unused) = (listener.config.clone(), Unused::new(Role::Pages));
     let spawn = |connections: &TaskTracker, accepted: Accepted, slot, stop: CancellationToken| {
-        unused.make_room(limit);
         accepted.expect_acknowledgements(UNACKNOWLEDGED_MAX);
         let attach = accepted.detach()?;
         let accepted = {
@@ -74,7 +73,7 @@ async fn serve_some(
         let (runtime, served) = (runtime.clone(), connections.clone());
         connections.spawn(boxed(async move {
             let identified = tokio::select! {
-                identified = identify(accepted, &config) => identified,
+                identified = identify(accepted, &config, &usage) => identified,
                 () = usage.ended(UNUSED_MAX) => None,
                 () = stop.cancelled() => None,
             };
@@ -87,7 +86,7 @@ async fn serve_some(
         }));
         Ok(())
     };
-    listener.accept_all(stop, || limit.acquire(), spawn).await;
+    listener.accept_all(stop, || unused.acquire(limit), spawn).await;
 }
 
 async fn serve_connection(
@@ -112,7 +111,10 @@ async fn serve_connection(
             Ok::<_, Infallible>(due.with(response.map(|page| Holding::new(page, open))))
         }
     });
-    let protocol = protocol(&Options { streams_max: STREAMS_MAX, ..Options::default() });
+    let http2 = settings(Role::Pages, &Options::default());
+    let protocol = protocol(TokioExecutor::new(), &http2);
+    // Members speak HTTP/1.1, so the filters for gRPC clients are left out.
+    let io = Filtered { io, filter: ResetGuard::new(http2.streams_max) };
     let connection = protocol.serve_connection(TokioIo::new(io), service);
     let close = auto::Connection::graceful_shutdown;
     // `usage` ends connections that are silent.

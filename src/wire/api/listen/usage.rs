@@ -1,7 +1,15 @@
 //! [`Usage`]: which connections of a listener have no open request.
 //!
-//! The number of connections is limited. When all are taken, the one that has had no request for
-//! longest makes room, so that a client that only connects cannot keep others out.
+//! The number of connections is limited. When all are taken, an unused one makes room, so that a
+//! client that only connects cannot keep others out. They are closed in this order, the oldest
+//! first:
+//!
+//! 1. Connections that have sent nothing for seconds since they connected.
+//! 2. Connections that have sent no request for seconds, unless they are in a TLS handshake.
+//! 3. All others without an open request.
+//!
+//! A flood fills a listener sooner than that. So while many connections are of one of the first two
+//! kinds, only they are closed.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -12,39 +20,105 @@ use std::time::{Duration, Instant};
 
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::listen::limit::ConnectionLimit;
+use crate::api::listen::limit::{ConnectionLimit, ConnectionSlot};
+use crate::net::http2::Role;
+
+/// A connection without a first request is closed before all others after so long.
+const SILENT_MIN: Duration = Duration::from_secs(2);
+/// Other connections make room only after so long without a request.
+const UNUSED_MIN: Duration = Duration::from_secs(1);
+/// The time for both in a flood of a listener without calls: it has few connections, and a probe
+/// or a member must not wait for long.
+const PAGES_UNUSED_MIN: Duration = Duration::from_millis(20);
+/// A flood has at least so many connections, and an eighth of the unused ones.
+const FLOOD_MIN: usize = 4;
+/// How long a listener for calls waits for a connection to end, before it ends the next one.
+const END_EVERY: Duration = Duration::from_millis(100);
+
+/// The progress of a connection towards its first request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// The client has sent nothing.
+    Silent,
+    /// The TLS handshake is in progress.
+    Handshake,
+    /// The client has sent bytes, and has finished any TLS handshake.
+    Connected,
+    /// The client has sent a request.
+    Used,
+}
 
 /// The connections of a listener. They are searched only at the limit, so that a request takes no
 /// lock that connections share.
-#[derive(Default)]
 pub(super) struct Unused {
+    role: Role,
     last: AtomicU64,
     connections: Mutex<BTreeMap<u64, Weak<Usage>>>,
 }
 
 impl Unused {
-    /// Ends the connection that is unused for longest, if all are taken.
-    pub(super) fn make_room(&self, limit: &ConnectionLimit) {
-        if limit.is_full() {
-            self.end_one(Duration::ZERO, |_| true);
+    pub(super) fn new(role: Role) -> Arc<Unused> {
+        Arc::new(Unused { role, last: AtomicU64::new(0), connections: Mutex::default() })
+    }
+
+    /// Waits until another connection may be open, and ends unused ones for that.
+    pub(super) async fn acquire(&self, limit: &ConnectionLimit) -> ConnectionSlot {
+        loop {
+            if let Some(slot) = self.make_room(limit, limit.acquire()).await {
+                return slot;
+            }
         }
     }
 
-    /// Ends the chosen connection that is unused for longest, and for at least so long. Returns
-    /// whether there was one.
-    pub(super) fn end_one(&self, unused_min: Duration, is_chosen: impl Fn(&Usage) -> bool) -> bool {
+    /// Ends a connection if all are taken, and waits briefly for a slot.
+    pub(super) async fn make_room(
+        &self,
+        limit: &ConnectionLimit,
+        slot: impl Future<Output = ConnectionSlot>,
+    ) -> Option<ConnectionSlot> {
+        if limit.is_full() {
+            self.end_one(|_| true);
+        }
+        let wait = if self.role == Role::Calls { END_EVERY } else { PAGES_UNUSED_MIN };
+        timeout(wait, slot).await.ok()
+    }
+
+    /// Ends the chosen connection that is next in the order. Returns whether there was one.
+    pub(super) fn end_one(&self, is_chosen: impl Fn(&Usage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
-        let chosen = all.iter().filter(|it| is_chosen(it) && !it.end.is_cancelled());
-        let oldest = chosen.filter_map(|it| Some((it.since()?, it))).min_by_key(|(at, _)| *at);
-        let oldest = oldest.filter(|(since, _)| unused_min <= since.elapsed());
-        oldest.inspect(|(_, usage)| usage.end.cancel()).is_some()
+        let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
+        let unused = Vec::from_iter(chosen.filter(|it| !it.end.is_cancelled()).filter_map(|it| {
+            let state = it.state.lock();
+            (state.open == 0).then_some((state.stage, now - state.since, it))
+        }));
+        next_to_end(&unused, self.role).inspect(|usage| usage.end.cancel()).is_some()
     }
 
     pub(super) fn count(&self) -> usize {
         self.connections.lock().len()
     }
+}
+
+/// Chooses among connections by their stage, and by how long they have been unused.
+fn next_to_end<T: Copy>(unused: &[(Stage, Duration, T)], role: Role) -> Option<T> {
+    let flood = FLOOD_MIN.max(unused.len() / 8);
+    for stage in [Some(Stage::Silent), Some(Stage::Connected), None] {
+        let group = unused.iter().filter(|it| stage.is_none_or(|stage| it.0 == stage));
+        let is_flood = flood <= group.clone().count();
+        let unused_min = match stage {
+            _ if is_flood && role == Role::Pages => PAGES_UNUSED_MIN,
+            Some(_) => SILENT_MIN,
+            None => UNUSED_MIN,
+        };
+        let oldest = group.max_by_key(|it| it.1).filter(|it| unused_min <= it.1);
+        if oldest.is_some() || is_flood {
+            return oldest.map(|it| it.2);
+        }
+    }
+    None
 }
 
 /// The open requests of a connection.
@@ -60,7 +134,8 @@ pub(crate) struct Usage {
 
 struct Requests {
     open: usize,
-    /// When the last one ended.
+    stage: Stage,
+    /// When the last one ended, or the stage began.
     since: Instant,
 }
 
@@ -72,7 +147,7 @@ impl Usage {
             number: unused.last.fetch_add(1, Ordering::Relaxed),
             end,
             is_admitted: AtomicBool::new(false),
-            state: Mutex::new(Requests { open: 0, since: Instant::now() }),
+            state: Mutex::new(Requests { open: 0, stage: Stage::Silent, since: Instant::now() }),
         });
         unused.connections.lock().insert(usage.number, Arc::downgrade(&usage));
         usage
@@ -84,9 +159,18 @@ impl Usage {
         (state.open == 0).then_some(state.since)
     }
 
+    /// Advances it to a stage, unless it has come that far already.
+    pub(super) fn reach(&self, stage: Stage) {
+        let mut state = self.state.lock();
+        if state.stage < stage {
+            (state.stage, state.since) = (stage, Instant::now());
+        }
+    }
+
     /// Counts it as used from now on.
     pub(super) fn keep(&self) {
-        self.state.lock().open += 1;
+        let mut state = self.state.lock();
+        (state.open, state.stage) = (state.open + 1, Stage::Used);
     }
 
     /// Returns when the connection must make room for another one.
@@ -164,5 +248,47 @@ impl<B: Body + Unpin, G: Unpin> Body for Holding<B, G> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Stage::{Connected, Handshake, Silent, Used};
+    use super::*;
+
+    /// Returns the index of the next to end, among connections with unused times in milliseconds.
+    fn next(role: Role, unused: &[(Stage, u64)]) -> Option<usize> {
+        let timed = unused.iter().zip(0..).map(|(it, at)| (it.0, Duration::from_millis(it.1), at));
+        next_to_end(&Vec::from_iter(timed), role)
+    }
+
+    #[test]
+    fn connections_that_are_silent_for_seconds_end_first() {
+        let all = [
+            (Silent, 10),
+            (Handshake, 5000),
+            (Used, 9000),
+            (Connected, 4000),
+            (Silent, 2000),
+            (Silent, 3000),
+        ];
+        for role in [Role::Calls, Role::Pages] {
+            let order = [6, 5, 4, 3, 2, 1].map(|count| next(role, &all[..count]));
+            assert_eq!(order, [Some(5), Some(4), Some(3), Some(2), Some(1), None]);
+        }
+    }
+
+    #[test]
+    fn a_flood_displaces_only_its_own_connections() {
+        for stage in [Silent, Connected] {
+            let flood = [(stage, 500), (stage, 400), (stage, 1), (stage, 0)];
+            let all = [&[(Used, 9000), (Handshake, 5000)], &flood[..]].concat();
+            assert_eq!((next(Role::Calls, &all), next(Role::Pages, &all)), (None, Some(2)));
+            // A few new clients are no flood.
+            assert_eq!(
+                (next(Role::Calls, &all[..5]), next(Role::Pages, &all[..5])),
+                (Some(0), Some(0))
+            );
+        }
     }
 }

@@ -20,9 +20,7 @@ use super::pool::{Counted, Pool, UNIT_BYTES, Use};
 use crate::api::status;
 use kat_core::budget;
 
-/// Unread bytes of all streams of a connection; then the client waits.
-pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The part of them that paused streams may hold.
+/// The part of a connection's window of 4 MiB (`net/http2.rs`) that paused streams may hold.
 const PAUSED_BYTES_MAX: usize = 3 << 20;
 /// Unread bytes of one stream; larger messages are read piece by piece.
 const STREAM_WINDOW_BYTES: usize = 1 << 20;

@@ -15,7 +15,6 @@ use http::request::Parts;
 use http::{HeaderMap, Request};
 use hyper::body::{Frame, Incoming};
 use hyper_util::client::legacy;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -26,20 +25,13 @@ use super::backends::{Backend, Backends, State, read, reason};
 use super::replay::Replay;
 use crate::net::channel::with_scheme;
 use crate::net::connector::{Connector, page};
+use crate::net::http2;
 use crate::net::tls::ClientTls;
 use kat_core::refusals::{NO_LEADER, NOT_FOR_LEARNER};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use kat_proto::report::causes;
 
-/// Bytes of a response that wait for the client that asked for it.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The same of all responses, the largest that HTTP/2 knows: clients that do not read must
-/// not delay the others, and all share one connection to a member.
-const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// How often a member is asked whether it is there, and how long it may take to answer.
-const PING_EVERY: Duration = Duration::from_secs(10);
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call of the proxy itself may take.
 const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call waits for a member that takes it, unless its client gives up earlier.
@@ -71,14 +63,7 @@ impl Forwarder {
     /// Calls go to these endpoints, of which there must be one.
     pub(crate) fn new(endpoints: &[String], tls: Option<ClientTls>) -> Forwarder {
         let connector = Connector { tls: tls.as_ref().map(ClientTls::for_grpc), local: None };
-        let connections = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .http2_only(true)
-            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(PING_EVERY)
-            .http2_keep_alive_timeout(PING_TIMEOUT)
-            .build(connector);
+        let connections = http2::proxy_client().build(connector);
         let urls: Vec<_> = endpoints.iter().map(|endpoint| with_scheme(endpoint)).collect();
         Forwarder { connections, backends: Backends::new(&urls, tls), check: Mutex::default() }
     }
@@ -251,7 +236,8 @@ impl hyper::body::Body for Relayed {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -288,6 +274,49 @@ mod tests {
             }
         });
         (url, puts)
+    }
+
+    /// Answers each call with its stream identifier, after a late frame for the call before it.
+    async fn answer_late(mut socket: TcpStream) -> std::io::Result<()> {
+        let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+            let length = u8::try_from(payload.len()).unwrap();
+            [&[0, 0, length, kind, flags], &stream.to_be_bytes()[..], payload].concat()
+        };
+        socket.set_nodelay(true)?;
+        socket.read_exact(&mut [0; 24]).await?;
+        socket.write_all(&[frame(4, 0, 0, &[]), frame(4, 1, 0, &[])].concat()).await?;
+        loop {
+            let mut head = [0; 9];
+            socket.read_exact(&mut head).await?;
+            let [_, high, low, kind, flags, stream @ ..] = head;
+            let mut payload = vec![0; u16::from_be_bytes([high, low]).into()];
+            socket.read_exact(&mut payload).await?;
+            let stream = u32::from_be_bytes(stream);
+            if kind == 6 && flags == 0 {
+                socket.write_all(&frame(6, 1, 0, &payload)).await?;
+            } else if kind == 1 {
+                let late = if stream > 1 { frame(0, 0, stream - 2, b"late") } else { Vec::new() };
+                let fields = format!("\0\x0bgrpc-status\x017\0\x06stream\x05{stream:05}");
+                let answer = frame(1, 5, stream, &[&[0x88], fields.as_bytes()].concat());
+                socket.write_all(&[late, answer].concat()).await?;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn late_frames_of_ended_calls_do_not_close_the_shared_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let forwarder = Forwarder::new(&[listener.local_addr().unwrap().to_string()], None);
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                tokio::spawn(answer_late(socket));
+            }
+        });
+        for call in 0..1500 {
+            let get = Request::post("/Range").body(Body::empty()).unwrap();
+            let response = forwarder.call(get).await.unwrap();
+            assert_eq!(response.headers()["stream"], format!("{:05}", 2 * call + 1));
+        }
     }
 
     #[tokio::test]

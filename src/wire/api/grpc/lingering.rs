@@ -1,0 +1,83 @@
+//! [`Lingering`]: the body of an HTTP/2 request, which is read a little longer than its call lasts.
+//!
+//! A response may end before its request: the call is refused, or the client sends the end of the
+//! request in a frame of its own. If the body is dropped then, h2 resets the stream, remembers it
+//! for 5 s, and counts its late frames against the connection. A client ends or cancels such a
+//! stream within a round trip, and then nothing remains of it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use kat_core::budget;
+
+/// How long the rest of a request is discarded; then h2 resets the stream. A stop waits for it.
+const LINGER: Duration = Duration::from_millis(250);
+
+/// The bodies that may linger in this process, at about 1 KiB each. Further ones are dropped.
+static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(budget::scaled(1 << 16)));
+
+/// The body of a request. If it is dropped unfinished, a task discards its rest.
+pub(crate) struct Lingering {
+    /// `None` only during the drop.
+    body: Option<Incoming>,
+    is_http2: bool,
+}
+
+impl Lingering {
+    /// Wraps the body of a request.
+    pub(crate) fn wrap(request: http::Request<Incoming>) -> http::Request<Lingering> {
+        let is_http2 = request.version() == http::Version::HTTP_2;
+        request.map(|body| Lingering { body: Some(body), is_http2 })
+    }
+}
+
+impl Drop for Lingering {
+    fn drop(&mut self) {
+        let Some(mut body) = self.body.take().filter(|_| self.is_http2) else { return };
+        if poll_end(&mut body, &mut Context::from_waker(Waker::noop())).is_pending()
+            && let (Ok(place), Ok(runtime)) = (PLACES.try_acquire(), Handle::try_current())
+        {
+            runtime.spawn(async move {
+                timeout(LINGER, poll_fn(|cx| poll_end(&mut body, cx))).await.ok();
+                drop(place);
+            });
+        }
+    }
+}
+
+/// Discards frames until the client has ended or cancelled the request.
+fn poll_end(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<()> {
+    while !body.is_end_stream()
+        && matches!(ready!(Pin::new(&mut *body).poll_frame(cx)), Some(Ok(_)))
+    {}
+    Poll::Ready(())
+}
+
+impl Body for Lingering {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
+    }
+}

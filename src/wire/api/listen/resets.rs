@@ -1,0 +1,296 @@
+//! [`ResetGuard`]: stops reading from an HTTP/2 client whose reset streams would fill the memory.
+//!
+//! h2 keeps about 500 bytes for a stream that has been reset, and a frame of nine bytes can cause
+//! that. Such streams do not count as open, and hyper cannot limit them:
+//!
+//! - A stream stays queued until its frames are written (RUSTSEC-2024-0003). So the guard counts
+//!   the streams that a client uses while the writes are behind, and stops reading when they are
+//!   more than may be open. To stop at once would deadlock a client that sends all its requests
+//!   before it reads.
+//! - h2 remembers a stream for 5 s after the server has reset it, and never frees that table. So
+//!   connections with many resets share a budget, and pause when it is used up.
+//!
+//! The guard closes no connection.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::mem::{replace, take};
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
+use crate::api::listen::frames::{DATA, END_STREAM, length};
+use crate::net::filter::Filter;
+use kat_core::budget;
+
+/// Frame types.
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const WINDOW_UPDATE: u8 = 8;
+
+/// The highest bit of a stream identifier is reserved.
+const STREAM_BITS: u32 = u32::MAX >> 1;
+
+/// Frames after which h2 gets a turn to write. It would read for as long as there are bytes.
+const BATCH_FRAMES: usize = 256;
+
+/// How long h2 remembers a reset stream.
+const REMEMBERED: Duration = Duration::from_secs(5);
+
+/// Resets that every connection may cause in that time.
+const FREE_RESETS: usize = 1024;
+
+/// Further resets of all connections: twice the most that h2 remembers for one of them.
+static SHARED_RESETS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(budget::scaled(1 << 18)));
+
+/// Watches the frames of a connection in both directions.
+pub(super) struct ResetGuard {
+    /// The streams that the client may have open.
+    streams_max: usize,
+    /// Known from the first byte that is sent: HTTP/1 begins with a letter, a frame with zero.
+    is_http2: Option<bool>,
+    received: Scanner,
+    sent: Scanner,
+    /// Frames that were received since h2 last had a turn to write.
+    batch: usize,
+    /// Whether the last read returned `Pending`. h2 then writes all that the socket takes.
+    has_yielded: bool,
+    is_flushed: bool,
+    /// `Some` while the writes are behind.
+    backlog: Option<Backlog>,
+    /// Whether a read waits for a write.
+    is_stopped: bool,
+    resets: Resets,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+/// The streams that a client has used since the writes fell behind.
+#[derive(Default)]
+struct Backlog {
+    /// Streams whose end is not written yet.
+    open: BTreeSet<u32>,
+    /// Streams that the client has cancelled. They stay in h2's queue without a frame to write.
+    cancelled: usize,
+}
+
+/// The resets that a connection has sent.
+struct Resets {
+    count: usize,
+    since: Instant,
+    /// The part of [`SHARED_RESETS`] that the connection holds until it closes.
+    share: usize,
+}
+
+/// Finds the frame headers in the bytes of one direction.
+#[derive(Default)]
+struct Scanner {
+    head: [u8; HEAD_BYTES],
+    head_bytes: usize,
+    /// Bytes until the next header.
+    left: usize,
+}
+
+impl Scanner {
+    /// Consumes bytes up to the end of the next header, and returns its type, flags and stream.
+    fn next(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
+        let skipped = self.left.min(bytes.len());
+        let count = (HEAD_BYTES - self.head_bytes).min(bytes.len() - skipped);
+        self.head[self.head_bytes..][..count].copy_from_slice(&bytes[skipped..][..count]);
+        *bytes = &bytes[skipped + count..];
+        (self.left, self.head_bytes) = (self.left - skipped, self.head_bytes + count);
+        if self.head_bytes < HEAD_BYTES {
+            return None;
+        }
+        (self.left, self.head_bytes) = (length(&self.head), 0);
+        let [_, _, _, kind, flags, stream @ ..] = self.head;
+        Some((kind, flags, u32::from_be_bytes(stream) & STREAM_BITS))
+    }
+}
+
+impl Resets {
+    /// Counts a reset, and returns whether the connection has memory for it.
+    fn add(&mut self, remembered_max: usize) -> bool {
+        if REMEMBERED <= self.since.elapsed() {
+            (self.count, self.since) = (0, Instant::now());
+        }
+        self.count += 1;
+        if self.count.min(remembered_max) <= FREE_RESETS + self.share {
+            return true;
+        }
+        let Ok(permit) = SHARED_RESETS.try_acquire() else { return false };
+        permit.forget();
+        self.share += 1;
+        true
+    }
+}
+
+impl Drop for Resets {
+    fn drop(&mut self) {
+        if self.share > 0 {
+            SHARED_RESETS.add_permits(self.share);
+        }
+    }
+}
+
+impl ResetGuard {
+    /// For a connection that may have so many open streams.
+    pub(super) fn new(streams_max: u32) -> ResetGuard {
+        ResetGuard {
+            streams_max: streams_max as usize,
+            is_http2: None,
+            received: Scanner { left: PREFACE.len(), ..Scanner::default() },
+            sent: Scanner::default(),
+            batch: 0,
+            has_yielded: false,
+            is_flushed: true,
+            backlog: None,
+            is_stopped: false,
+            resets: Resets { count: 0, since: Instant::now(), share: 0 },
+            pause: None,
+        }
+    }
+
+    /// Waits until h2 may get further frames.
+    fn poll_allowed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if replace(&mut self.has_yielded, true) {
+            self.batch = 0;
+            self.backlog = (!self.is_flushed).then(|| self.backlog.take().unwrap_or_default());
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+        }
+        let queued = self.backlog.as_ref().map_or(0, |it| it.open.len() + it.cancelled);
+        // The margin is for late frames of streams that have ended.
+        self.is_stopped = self.streams_max + BATCH_FRAMES < queued;
+        if self.is_stopped {
+            return Poll::Pending;
+        }
+        if BATCH_FRAMES <= self.batch {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
+    fn on_received(&mut self, mut bytes: &[u8]) {
+        while let Some((kind, _, stream)) = self.received.next(&mut bytes) {
+            self.batch += 1;
+            let Some(backlog) = &mut self.backlog else { continue };
+            match kind {
+                WINDOW_UPDATE => {}
+                RST_STREAM => backlog.cancelled += usize::from(backlog.open.remove(&stream)),
+                _ => drop(backlog.open.insert(stream)),
+            }
+        }
+    }
+}
+
+impl Filter for ResetGuard {
+    fn poll_read<I: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut I,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_http2 == Some(false) {
+            return Pin::new(io).poll_read(cx, buffer);
+        }
+        ready!(self.poll_allowed(cx));
+        let begin = buffer.filled().len();
+        ready!(Pin::new(io).poll_read(cx, buffer))?;
+        self.has_yielded = false;
+        self.on_received(&buffer.filled()[begin..]);
+        Poll::Ready(Ok(()))
+    }
+
+    fn on_write(&mut self, _is_ready: bool) {
+        self.is_flushed = false;
+    }
+
+    fn on_sent(&mut self, mut bytes: &[u8]) {
+        self.is_http2 = self.is_http2.or(bytes.first().map(|first| *first == 0));
+        while self.is_http2 == Some(true)
+            && let Some((kind, flags, stream)) = self.sent.next(&mut bytes)
+        {
+            let is_last = matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0;
+            if let Some(backlog) = self.backlog.as_mut().filter(|_| is_last || kind == RST_STREAM) {
+                backlog.open.remove(&stream);
+            }
+            // h2 remembers twice as many streams as may be open.
+            if kind == RST_STREAM && !self.resets.add(2 * self.streams_max) {
+                self.pause.get_or_insert_with(|| Box::pin(sleep(REMEMBERED)));
+            }
+        }
+    }
+
+    fn on_flushed(&mut self, cx: &Context<'_>) {
+        self.is_flushed = true;
+        if take(&mut self.is_stopped) {
+            cx.waker().wake_by_ref();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    const STREAMS_MAX: u32 = 100;
+
+    fn frame(kind: u8, flags: u8, stream: u32) -> Vec<u8> {
+        [&[0, 0, 4, kind, flags], &stream.to_be_bytes()[..], &[0; 4]].concat()
+    }
+
+    /// Returns a guard whose socket takes no writes.
+    fn blocked() -> ResetGuard {
+        let mut guard = ResetGuard::new(STREAMS_MAX);
+        guard.on_sent(&frame(4, 0, 0));
+        guard.on_write(false);
+        guard.on_received(PREFACE);
+        guard.has_yielded = true;
+        guard
+    }
+
+    /// Returns whether the guard reads a frame, at the latest after a turn for the writes.
+    fn reads(guard: &mut ResetGuard, frame: &[u8]) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        (0..2).any(|_| {
+            guard.poll_read(&mut &*frame, &mut cx, &mut ReadBuf::new(&mut [0; 64])).is_ready()
+        })
+    }
+
+    #[test]
+    fn a_client_within_its_streams_is_read_while_the_writes_are_behind() {
+        let mut guard = blocked();
+        for stream in 0..10_000 {
+            assert!(reads(&mut guard, &frame(DATA, 0, stream % STREAMS_MAX)));
+        }
+        for stream in 0..10_000 {
+            assert!(reads(&mut guard, &frame(HEADERS, 0, stream)));
+            frame(HEADERS, END_STREAM, stream).chunks(5).for_each(|part| guard.on_sent(part));
+        }
+    }
+
+    #[test]
+    fn further_and_cancelled_streams_stop_the_reads_until_the_writes_have_caught_up() {
+        let further = |stream| frame(DATA, 0, stream);
+        let cancelled = |_| [frame(DATA, 0, 1), frame(RST_STREAM, 0, 1)].concat();
+        for frames in [further, cancelled] {
+            let mut guard = blocked();
+            let read = (0..10_000).take_while(|stream| reads(&mut guard, &frames(*stream))).count();
+            assert_eq!(read, STREAMS_MAX as usize + BATCH_FRAMES + 1);
+            guard.on_flushed(&Context::from_waker(Waker::noop()));
+            assert!(reads(&mut guard, &frames(0)));
+        }
+    }
+}
