@@ -172,7 +172,7 @@ impl Rocks {
                 let tune =
                     |bytes| (room < read).then(|| self.tune(&table.family, *compactions, bytes));
                 tune(read);
-                self.rewrite(&table.family, span, table.level == LAST_LEVEL);
+                self.rewrite(&table.family, Some(span), table.level == LAST_LEVEL);
                 tune(0);
                 work += read;
             } else {
@@ -250,7 +250,7 @@ impl Rocks {
         if !self.may_rewrite() || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
             return false;
         }
-        self.rewrite(&run.family, (&run.first_key, &run.last_key), true);
+        self.rewrite(&run.family, Some((&run.first_key, &run.last_key)), true);
         let tables = self.tables();
         tables.len() < before && merge::next_run(tables).is_some()
     }
@@ -285,7 +285,7 @@ impl Rocks {
         let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
         self.tune(family, Compactions::InSteps(TABLE_BYTES / 4), 0);
         self.flush();
-        self.rewrite(family, span, false);
+        self.rewrite(family, Some(span), false);
         self.tune(family, steps.compactions, 0);
     }
 
@@ -300,13 +300,15 @@ impl Rocks {
             && !self.is_damaged.load(Ordering::Relaxed)
     }
 
-    fn rewrite(&self, family: &str, (first, last): Span<'_>, includes_last_level: bool) {
+    /// Rewrites a span, or else the whole family.
+    pub(super) fn rewrite(&self, family: &str, span: Option<Span<'_>>, includes_last_level: bool) {
+        let (first, last) = span.unzip();
         let mut options = CompactOptions::default();
         if includes_last_level {
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         }
         let family = self.family(self.number(family));
-        self.db.compact_range_cf_opt(family, Some(first), Some(last), &options);
+        self.db.compact_range_cf_opt(family, first, last, &options);
         // That call can return before RocksDB's thread has deleted the inputs.
         self.await_compactions();
     }

@@ -389,6 +389,12 @@ impl Engine for Rocks {
         self.walk(rows, from, visit);
     }
 
+    fn scan_unverified(&self, family: Family, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        let mut options = scan_options(Some(to));
+        options.set_verify_checksums(false);
+        self.walk(self.db.raw_iterator_cf_opt(self.family(family), options), from, visit);
+    }
+
     fn write(&self, batch: Batch) {
         if self.options.wal {
             let mark = self.mark.lock();
@@ -418,8 +424,11 @@ impl Engine for Rocks {
     }
 
     fn compact(&self) {
-        for family in self.all_families() {
-            self.db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
+        // A rewrite beside a frozen engine leaves deleted rows on the last level. The raft log
+        // discards whole files instead, and a rewrite of a damaged table would fail all writes.
+        let includes_last_level = !self.options.wal && !self.is_damaged.load(Ordering::Relaxed);
+        for family in self.options.families {
+            self.rewrite(family, None, includes_last_level);
         }
     }
 

@@ -257,6 +257,25 @@ fn files_of_discarded_rows_are_given_back_without_a_compaction() {
 }
 
 #[test]
+fn a_compaction_frees_the_rows_that_an_earlier_one_kept_for_a_frozen_engine() {
+    let folder = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(folder.path(), STATE).unwrap();
+    rocks.write(put("gone", &"x".repeat(2 << 20)));
+    rocks.compact();
+    // Not RocksDB's own compaction after the release, which a crash or a tight disk prevents.
+    let off = [("disable_auto_compactions", "true")];
+    rocks.db.set_options_cf(rocks.family(ROWS), &off).unwrap();
+    let (frozen, mut batch) = (rocks.freeze(), put("kept", "x"));
+    batch.delete(ROWS, b"gone");
+    rocks.write(batch);
+    rocks.compact();
+    drop(frozen);
+    assert!(rocks.disk_bytes() > 2 << 20);
+    rocks.compact();
+    assert!(rocks.disk_bytes() < 1 << 20 && has(&rocks, "kept"));
+}
+
+#[test]
 fn a_long_log_loses_whole_files_and_a_short_one_single_rows() {
     let folder = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), LOG).unwrap();
