@@ -446,6 +446,9 @@ impl Replica {
         let is_done = compacted.expect("defragmentation panics only on a disk failure");
         if is_done {
             self.settle().await;
+            // A crash would bring the old size back, and with it the alarm.
+            let replica = self.clone();
+            spawn_blocking(move || replica.contain(|| replica.reader().flush())).await.ok();
         }
         is_done
     }

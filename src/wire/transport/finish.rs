@@ -21,10 +21,11 @@ use super::local::Local;
 use super::refused::Refused;
 use super::stock::Program;
 use super::transport::Transport;
-use crate::net::blocking::run_blocking;
+use crate::net::blocking::{run_blocking, run_to_end};
 use crate::net::client::{Answer, LONG_BYTES_MAX};
 use crate::net::respond::JSON;
 use crate::net::version::Version;
+use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
@@ -105,13 +106,18 @@ impl Transport {
         let others = self.check_programs(local).await?;
         self.compare_stores(local, &others).await?;
         self.compare_states(&others).await?;
-        // One at a time, so that a failure leaves most members their way back.
-        for member in &others {
-            self.call(MemberId(member.id), CLOSE, CLOSE_WITHIN).await?;
-        }
-        close(local).await?;
-        let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
-        finished.map(drop).map_err(|why| later(&why))
+        let (this, replica) = (self.clone(), replica.clone());
+        // Half of these steps would close some ways back, and leave the migration unfinished.
+        run_to_end(async move {
+            // One at a time, so that a failure leaves most members their way back.
+            for member in &others {
+                this.call(MemberId(member.id), CLOSE, CLOSE_WITHIN).await?;
+            }
+            close(replica.clone()).await?;
+            let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
+            finished.map(drop).map_err(|why| later(&why))
+        })
+        .await
     }
 
     /// Checks that all other members run kat, and returns them.
@@ -233,7 +239,8 @@ pub(super) async fn serve_finish(
 
 /// Serves [`CLOSE`].
 pub(super) async fn serve_close(State(transport): State<Transport>) -> Result<StatusCode, Refused> {
-    respond(close(&*transport.attached()?).await)
+    let replica = transport.attached()?.replica.clone();
+    respond(close(replica).await)
 }
 
 /// Serves [`WAY_BACK`].
@@ -241,8 +248,7 @@ pub(super) async fn serve_way_back(State(transport): State<Transport>) -> Result
     Ok((!transport.attached()?.replica.is_way_back_closed()).to_string())
 }
 
-async fn close(local: &Local) -> Result<(), Status> {
-    let replica = local.replica.clone();
+async fn close(replica: Replica) -> Result<(), Status> {
     let closed = run_blocking(move || replica.close_way_back()).await?;
     closed.map_err(|why| Status::unavailable(why.to_string()))
 }

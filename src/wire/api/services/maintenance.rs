@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
@@ -14,8 +15,11 @@ use crate::api::metrics::calls::Call;
 use crate::api::services::long_read::long_read;
 use crate::api::services::snapshot::Snapshots;
 use crate::api::status;
+use crate::net::blocking::run_to_end;
 use crate::net::version::ETCD_VERSION;
 use crate::net::version::Version;
+use kat_core::refusals;
+use kat_core::replica::Meter;
 use kat_core::store::{self, Reader};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -32,13 +36,19 @@ pub(crate) struct MaintenanceService {
     member: Arc<Member>,
     snapshot: Arc<Call>,
     snapshots: Snapshots,
+    /// Held by the defragmentation that runs, and by the one that follows it. Both outlast their
+    /// clients. Further calls wait, and end with their clients: the next one does their work too.
+    defragmentation: Arc<Semaphore>,
+    next_defragmentation: Arc<Semaphore>,
 }
 
 impl MaintenanceService {
     /// The service of this member.
     pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
         let snapshot = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
-        MaintenanceService { member, snapshot, snapshots: Snapshots::new() }
+        let [defragmentation, next_defragmentation] = [1, 1].map(Semaphore::new).map(Arc::new);
+        let snapshots = Snapshots::new();
+        MaintenanceService { member, snapshot, snapshots, defragmentation, next_defragmentation }
     }
 
     /// The version of the storage: that of the cluster, once it is decided.
@@ -76,22 +86,10 @@ impl Maintenance for MaintenanceService {
         } else {
             self.member.may_administer_now(&credentials).await?;
         }
-        let propose = async |request| {
-            let reply =
-                self.member.propose_as(&credentials, store::Request::Alarm(request)).await?;
-            Ok::<_, Status>(expect_reply!(reply, Alarm))
-        };
-        let mut reply = propose(request).await?;
-        if request.action == AlarmAction::Deactivate as i32 && request.member_id == 0 {
-            // Member 0 covers all members. In the log it names only itself, as in etcd.
-            for pb::AlarmMember { member_id, alarm } in self.member.reader().alarms() {
-                if alarm == request.alarm {
-                    reply
-                        .alarms
-                        .extend(propose(pb::AlarmRequest { member_id, ..request }).await?.alarms);
-                }
-            }
-        }
+        let member = Arc::clone(&self.member);
+        let steps = async move { propose_alarm(&member, &credentials, request).await };
+        let mut reply =
+            if is_for_all_members(&request) { run_to_end(steps).await? } else { steps.await? };
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -126,26 +124,16 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.member.may_administer(&Credentials::of(&request)).await?;
-        let _running = self.member.metrics.defragments.begin();
-        // `compact --physical` has waited only for the member that received it. A snapshot or a
-        // scrub can hold a compaction up for long, so the wait is bounded.
-        let purged = self.member.replica.purged(self.member.reader().compact_revision());
-        tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
-        loop {
-            let (began, was_frozen) = (std::time::Instant::now(), self.member.reader().is_frozen());
-            let is_done = self.member.replica.defragment().await;
-            // The engine's own threads do this work, so its duration stands for it.
-            let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
-            kat_core::replica::Meter::current().add(nanos, 0);
-            if is_done {
-                return Ok(Response::new(pb::DefragmentResponse { header: None }));
-            }
-            if !was_frozen && !self.member.reader().is_frozen() {
-                return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
-            }
-            // It may fit after the snapshot, for which etcd waits too.
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
+        let closed = |_closed| Status::from(refusals::STOPPED);
+        let next = Arc::clone(&self.next_defragmentation).acquire_owned().await.map_err(closed)?;
+        let (member, running) = (Arc::clone(&self.member), Arc::clone(&self.defragmentation));
+        let steps = async move {
+            let _running = running.acquire().await.map_err(closed)?;
+            drop(next);
+            defragment(&member).await
+        };
+        run_to_end(Meter::current().scope(steps)).await?;
+        Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
     async fn hash(
@@ -251,6 +239,60 @@ impl Maintenance for MaintenanceService {
         let version = version.and_then(|version| Version::parse(&version));
         let version = version.map_or_else(String::new, Version::short);
         Ok(Response::new(pb::DowngradeResponse { header: self.member.header_now(), version }))
+    }
+}
+
+/// Raises, clears or lists alarms.
+async fn propose_alarm(
+    member: &Member,
+    credentials: &Credentials,
+    request: pb::AlarmRequest,
+) -> Result<pb::AlarmResponse, Status> {
+    let propose = |request| async move {
+        let reply = member.propose_as(credentials, store::Request::Alarm(request)).await?;
+        Ok::<_, Status>(expect_reply!(reply, Alarm))
+    };
+    let mut reply = propose(request).await?;
+    if is_for_all_members(&request) {
+        for pb::AlarmMember { member_id, alarm } in member.reader().alarms() {
+            if alarm == request.alarm {
+                let cleared = propose(pb::AlarmRequest { member_id, ..request }).await?;
+                reply.alarms.extend(cleared.alarms);
+            }
+        }
+    }
+    Ok(reply)
+}
+
+/// Member 0 covers all members. In the log it names only itself, as in etcd.
+fn is_for_all_members(request: &pb::AlarmRequest) -> bool {
+    request.action == AlarmAction::Deactivate as i32 && request.member_id == 0
+}
+
+/// Frees the space of compacted rows, and lowers the size that counts towards the quota.
+async fn defragment(member: &Member) -> Result<(), Status> {
+    let _running = member.metrics.defragments.begin();
+    // `compact --physical` has waited only for the member that received it. A snapshot or a
+    // scrub can hold a compaction up for long, so the wait is bounded.
+    let purged = member.replica.purged(member.reader().compact_revision());
+    tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
+    loop {
+        let (began, was_frozen) = (std::time::Instant::now(), member.reader().is_frozen());
+        let is_done = member.replica.defragment().await;
+        // The engine's own threads do this work, so its duration stands for it.
+        let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
+        Meter::current().add(nanos, 0);
+        if is_done {
+            return Ok(());
+        }
+        if !was_frozen && !member.reader().is_frozen() {
+            // The client may have gone.
+            let (event, hint) = ("defragmentation_refused", "free disk space, and run it again");
+            tracing::warn!(event, hint, "the disk has too little space for a defragmentation");
+            return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
+        }
+        // It may fit after the snapshot, for which etcd waits too.
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
