@@ -4,21 +4,27 @@
 //! `snap` by writing the file `.touch` (etcd: client/pkg/fileutil, `IsDirWriteable`), and refuses
 //! to start because that is a directory. `snap` must be a directory too: the entry point of
 //! Bitnami's image deletes a data directory without one. Up to 0.3.0 it was a regular file.
+//!
+//! etcd's offline tools make no such test. `defrag` creates an empty database in the marker before
+//! etcdutl 3.5.31 and 3.6.12. That file is ignored, and removed once the member is open.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use kat_core::engine::pinned;
 use kat_core::engine::synced::sync_directory;
+use kat_core::engine::{bolt, pinned};
 
 /// The name of the marker, and of etcd's directory of snapshots.
 pub(crate) const SNAP: &str = "snap";
 /// The name of etcd's directory for the write-ahead log, unless `--wal-dir` names another.
 pub(crate) const WAL: &str = "wal";
 const BLOCKER: &str = ".touch";
+const DB: &str = "db";
+/// The size of a new bbolt file with pages of 4 KiB. Its first row needs another page.
+const EMPTY_DB_BYTES: u64 = 16 << 10;
 /// The marker while it is written.
 const NEW: &str = "snap.new";
 
@@ -30,7 +36,20 @@ const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot 
 
 /// Tells whether a path is the marker of any release, and has no database of etcd.
 pub(crate) fn is_marker(path: &Path) -> bool {
-    path.is_file() || path.join(BLOCKER).is_dir() && !path.join("db").exists()
+    path.is_file() || path.join(BLOCKER).is_dir() && !has_database(path)
+}
+
+/// Tells whether a `snap` directory has a database of etcd. An empty one in a marker is none.
+pub(crate) fn has_database(snap: &Path) -> bool {
+    let path = snap.join(DB);
+    let Ok(found) = path.metadata() else { return false };
+    let refuse_row = |_: &[u8], _: &[u8], _: &[u8]| Err(io::ErrorKind::AlreadyExists.into());
+    let is_empty = || match File::open(&path) {
+        Ok(file) => found.len() == 0 || bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
+        // The tool has run as root.
+        Err(_) => found.len() == EMPTY_DB_BYTES,
+    };
+    !(snap.join(BLOCKER).is_dir() && found.is_file() && is_empty())
 }
 
 /// Makes sure that a member directory has the marker. A failure is logged: a member that cannot
@@ -38,6 +57,11 @@ pub(crate) fn is_marker(path: &Path) -> bool {
 pub(crate) fn ensure(member_dir: &Path) {
     let path = member_dir.join(SNAP);
     if path.join(BLOCKER).is_dir() {
+        if !has_database(&path) && pinned::remove_file(path.join(DB)).is_ok() {
+            let text = "removed the empty database that an offline tool of etcd had created; \
+                        such tools do not change kat's store";
+            tracing::warn!(event = "empty_database_removed", "{text}");
+        }
         return;
     }
     // Only an empty directory goes, which a deployment has prepared for etcd.
@@ -76,7 +100,7 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
         pinned::create_dir_all(&aside)?;
         // Without its database, the directory is no longer etcd's.
         let mut entries = fs::read_dir(&snap)?.collect::<io::Result<Vec<_>>>()?;
-        entries.sort_by_key(|entry| entry.file_name() != "db");
+        entries.sort_by_key(|entry| entry.file_name() != DB);
         for entry in entries {
             pinned::rename(entry.path(), aside.join(entry.file_name()))?;
         }

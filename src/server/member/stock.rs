@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use super::data_dir::{DATABASE, IMPORT, LOG, MEMBER, has_wal};
-use super::marker::{SNAP, WAL};
+use super::marker::{SNAP, WAL, has_database};
 use crate::errors::{Kind, Report, quoted};
+use kat_proto::paths::with_suffix;
 
 /// Refuses a member directory with data of stock etcd, and changes nothing in it.
 pub(super) fn refuse(member_dir: &Path) -> Result<(), Report> {
-    if !member_dir.join(DATABASE).exists() && !has_wal(&member_dir.join(WAL)) {
+    if !has_database(&member_dir.join(SNAP)) && !has_wal(&member_dir.join(WAL)) {
         return Ok(());
     }
     let has_served = member_dir.join(LOG).exists() && !member_dir.join(IMPORT).exists();
@@ -40,10 +41,18 @@ fn refusal(member_dir: &Path) -> Report {
 
 /// Reports that stock etcd has run in a directory of kat that had no marker.
 fn both_stores(member_dir: &Path) -> Report {
-    let aside = member_dir.with_file_name("stock-etcd");
+    let mut aside = member_dir.with_file_name("stock-etcd");
+    while aside.join(MEMBER).join(SNAP).exists() || aside.join(MEMBER).join(WAL).exists() {
+        aside = with_suffix(&aside, "+");
+    }
+    let database = quoted(&aside.join(MEMBER).join(DATABASE));
+    let reading = match has_wal(&member_dir.join(WAL)) {
+        true => format!("it serves them with --data-dir {}", quoted(&aside)),
+        false => format!("etcdutl snapshot restore --skip-hash-check {database}"),
+    };
     let parts = [SNAP, WAL].map(|name| member_dir.join(name));
     let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
-    let (parts, target, aside) = (parts.join(" "), quoted(&aside.join(MEMBER)), quoted(&aside));
+    let (parts, target) = (parts.join(" "), quoted(&aside.join(MEMBER)));
     let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
     let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
                files were copied here. The keys from before are intact in kat's store";
@@ -51,7 +60,7 @@ fn both_stores(member_dir: &Path) -> Report {
         "nothing was changed. To get the keys back, stop stock etcd, move its files aside, and \
          start kat again:\n\
          mkdir -p {target} && mv {parts} {target}\n\
-         keys that only stock etcd has stay in those files: it serves them with --data-dir {aside}"
+         keys that only stock etcd has stay in those files: {reading}"
     );
     Kind::STORE.report(what, fix).because(why)
 }

@@ -18,8 +18,7 @@ use super::takeover;
 use crate::errors::{Failure, Kind, Report, damaged, disk};
 use crate::member::repair::{PEERS, RECORD, SCRUB};
 use crate::member::{
-    DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files,
-    with_engines,
+    LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files, with_engines,
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
@@ -68,7 +67,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>,
     takeover::complete(&files)?;
     let mut returned = None;
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
-    if !files.has(DATABASE) || files.has(LOG) {
+    if !files.has_database() || files.has(LOG) {
         let converted = with_engines(data_dir, |engines| {
             convert(&files, &Leaving::new(engines).map_err(|why| no_way_back(&why))?)
         });
@@ -137,7 +136,7 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
     if !files.has(GOING_BACK) {
         return Ok(());
     }
-    if files.has(DATABASE) {
+    if files.has_database() {
         let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
         let mut stores =
             entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));

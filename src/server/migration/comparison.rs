@@ -71,17 +71,17 @@ async fn follow_phase(replica: &Replica, peers: &Transport, files: Files) -> Rep
         peers.set_differing_members(0);
         tracing::info!(event, phase = "finished", "the migration from etcd is finished");
     }
-    if replica.is_way_back_closed() {
-        let removing = run_blocking(move || {
-            let _wal = wal?;
-            files.remove_old()?;
-            [WAL_DIR, QUOTA].into_iter().try_for_each(|name| remove(&files.path(name)))
-        });
-        if let Ok(Err(Report { what, why, .. })) = removing.await {
-            tracing::warn!(why, "the old files of etcd stay: {what}");
-        }
-    } else {
-        drop(wal);
+    // A restored member begins in this phase. Its old files stay until its cluster has a leader.
+    while replica.ready().await.is_err() {
+        sleep(POLL_EVERY).await;
+    }
+    let removing = run_blocking(move || {
+        let _wal = wal?;
+        files.remove_old()?;
+        [WAL_DIR, QUOTA].into_iter().try_for_each(|name| remove(&files.path(name)))
+    });
+    if let Ok(Err(Report { what, why, .. })) = removing.await {
+        tracing::warn!(why, "the old files of etcd stay: {what}");
     }
     std::future::pending().await
 }

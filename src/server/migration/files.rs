@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::errors::{Kind, Report, disk};
-use crate::member::{DATABASE, IMPORT, LOG, MEMBER, WAL, is_mount_point, pin_existing};
+use crate::member::{IMPORT, LOG, MEMBER, WAL, is_mount_point, marker, pin_existing};
 use kat_core::engine::free_bytes;
 use kat_core::engine::pinned::{self, Pin};
 use kat_core::engine::synced::{self, DEFAULT_MODE};
@@ -62,10 +62,14 @@ impl Files {
         self.path(name).exists()
     }
 
+    pub(super) fn has_database(&self) -> bool {
+        marker::has_database(&self.path(marker::SNAP))
+    }
+
     /// Tells whether the directory is etcd's. Files of kat beside etcd's are then left from an
     /// interrupted conversion; without the sign of one, nothing may be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
-        self.has(DATABASE) && (!self.has(LOG) || self.has(IMPORT) || self.has(GOING_BACK))
+        self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(GOING_BACK))
     }
 
     /// Reads a file that holds a path.

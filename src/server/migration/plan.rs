@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 
 use super::files::{Files, MARGIN_BYTES, require_space};
-use crate::errors::{Kind, Report, disk};
+use crate::errors::{Kind, Report, disk, quoted};
 use crate::member::{DATABASE, SNAP, WAL, wal_files};
 use kat_core::engine::free_bytes;
 use kat_core::replica::Identity;
@@ -189,11 +189,31 @@ fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
     read(&files.path(WAL))?.filter(EtcdLog::is_restored).ok_or_else(|| {
         let what =
             format!("{} holds data of stock etcd without its log", files.member_dir.display());
-        let fix = "nothing was changed: give the same --wal-dir as to etcd or to etcdutl snapshot \
-                   restore, and check that its volume is mounted";
+        let fix = without_log(files);
         let why = format!("{} has no .wal file", files.wal_dir.display());
         Kind::STORE.report(what, fix).because(why)
     })
+}
+
+/// Returns the advice for a database without a WAL. A restore writes a `.snap` file beside it, and
+/// etcd does so only after many writes.
+fn without_log(files: &Files) -> String {
+    let wal_dir = "give the same --wal-dir as to etcd or to etcdutl snapshot restore, and check \
+                   that its volume is mounted";
+    let mut entries = files.path(SNAP).read_dir().into_iter().flatten().flatten();
+    if entries.any(|entry| entry.path().extension().is_some_and(|end| end == "snap")) {
+        return format!("nothing was changed: {wal_dir}");
+    }
+    format!(
+        "nothing was changed. A snapshot or a copy of the database needs a restore: move {} out of \
+         the data directory, empty that directory, and run\n\
+         etcdutl snapshot restore FILE --data-dir {}\n\
+         with this member's --name, --initial-cluster and --initial-advertise-peer-urls; for a \
+         copy of the database, add --skip-hash-check.\n\
+         Only if etcd has run here with its log elsewhere: {wal_dir}",
+        quoted(&files.path(DATABASE)),
+        quoted(files.member_dir.parent().unwrap_or(&files.member_dir)),
+    )
 }
 
 /// Locks and reads the files of a WAL.

@@ -4,8 +4,8 @@
 //! until the end, as the sign of an incomplete takeover. A start after a crash repeats a takeover
 //! that was not committed, since stock etcd may have run in between, and completes one that was.
 //!
-//! etcd's files stay until the migration is finished, with names that end in `.imported`. They
-//! are a backup, and no way back: they lack the votes and entries since.
+//! etcd's files stay until the migration is finished or a restored member serves, with names that
+//! end in `.imported`. They are a backup, and no way back: they lack the votes and entries since.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -18,7 +18,7 @@ use super::files::{Files, OLD_SNAP, OLD_WAL, WAL_DIR, remove, sync};
 use super::plan::{Plan, bad_database, unfit};
 use crate::errors::{Report, disk};
 use crate::member::{
-    DATABASE, IMPORT, LOG, SNAP, WAL, engine_failure, engines, marker, randomize_boot, wal_files,
+    IMPORT, LOG, SNAP, WAL, engine_failure, engines, marker, randomize_boot, wal_files,
     write_in_place,
 };
 use kat_core::engine::pinned;
@@ -103,10 +103,10 @@ fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
 
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
 pub(super) fn complete(files: &Files) -> Result<(), Report> {
-    if files.has(LOG) && !files.has(DATABASE) {
+    if files.has(LOG) && !files.has_database() {
         restore_link(files)?;
     }
-    if !files.has(LOG) || !files.has(IMPORT) || files.has(DATABASE) {
+    if !files.has(LOG) || !files.has(IMPORT) || files.has_database() {
         return Ok(());
     }
     if files.path(SNAP).is_dir() && !marker::is_marker(&files.path(SNAP)) {

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
 use crate::cluster::Cluster;
+use crate::network::PROGRAMS;
+use crate::server::Builder;
 use crate::wait::until;
 
 fn put(server: &Server, text: &str) {
@@ -21,6 +24,20 @@ fn get(server: &Server) -> String {
 fn run(command: &mut Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Runs the line of a refusal's fix that contains a word, from that word on.
+fn paste(builder: &Builder, said: &str, word: &str) {
+    let failure: Value = serde_json::from_str(said.lines().last().unwrap()).unwrap();
+    let fix = failure["fix"].as_str().unwrap();
+    let command = fix[fix.find(word).expect(fix)..].lines().next().unwrap();
+    let path = format!("{}:{PROGRAMS}", peer("etcdutl").parent().unwrap().display());
+    run(Command::new("sh").args(["-c", command]).env("PATH", path).current_dir(builder.path("")));
+}
+
+fn save(server: &Server, file: &Path) {
+    let arguments = ["--endpoints", &server.endpoint(), "snapshot", "save"];
+    run(Command::new(peer("etcdctl")).args(arguments).arg(file));
 }
 
 #[test]
@@ -75,11 +92,52 @@ fn the_advice_for_a_directory_that_stock_etcd_has_used_brings_the_keys_back() {
     put(&stock.start(), "of etcd");
     let (exit, said) = builder.refused();
     assert!(exit == 1 && !said.contains("snapshot save"), "{said}");
-    let failure: Value = serde_json::from_str(said.lines().last().unwrap()).unwrap();
-    let command = failure["fix"].as_str().unwrap().lines().find(|line| line.starts_with("mkdir"));
-    run(Command::new("sh").args(["-c", command.unwrap()]).current_dir(builder.path("")));
+    paste(&builder, &said, "mkdir");
     assert_eq!(get(&builder.start()), "of kat");
     assert_eq!(get(&stock.flags(&["--data-dir=data/stock-etcd"]).start()), "of etcd");
+}
+
+#[test]
+fn the_empty_database_of_an_offline_tool_is_removed_and_one_with_keys_is_not() {
+    let builder = kat(&[]);
+    let (mut server, db) = (builder.start(), builder.path("data/member/snap/db"));
+    put(&server, "v");
+    save(&server, &builder.path("FILE"));
+    for is_defragmented in [false, true] {
+        server.kill();
+        // An older etcdutl creates this file by itself.
+        fs::write(&db, "").unwrap();
+        if is_defragmented {
+            let mut defrag = Command::new(peer("etcdutl"));
+            run(defrag.args(["defrag", "--data-dir"]).arg(builder.path("data")));
+        }
+        server.start_again();
+        assert!(get(&server) == "v" && !db.exists());
+    }
+    // The advice works each time, and overwrites nothing.
+    for content in [b"damaged".to_vec(), fs::read(builder.path("FILE")).unwrap()] {
+        server.kill();
+        fs::write(&db, content).unwrap();
+        let said = builder.refused().1;
+        paste(&builder, &said, "mkdir");
+        server.start_again();
+        assert_eq!(get(&server), "v");
+    }
+    assert_eq!(fs::read(builder.path("data/stock-etcd/member/snap/db")).unwrap(), b"damaged");
+}
+
+#[test]
+fn the_advice_for_a_snapshot_in_the_place_of_the_database_restores_it() {
+    let (source, builder) = (Server::kat(), kat(&[]));
+    put(&source, "v");
+    let db = builder.path("data/member/snap/db");
+    fs::create_dir_all(db.parent().unwrap()).unwrap();
+    save(&source, &db);
+    let said = builder.refused().1;
+    fs::rename(&db, builder.path("FILE")).unwrap();
+    fs::remove_dir_all(builder.path("data/member")).unwrap();
+    paste(&builder, &said, "etcdutl snapshot restore FILE");
+    assert_eq!(get(&builder.start()), "v");
 }
 
 #[test]
@@ -108,8 +166,7 @@ fn a_restore_with_a_wal_directory_is_imported() {
     let source = Server::kat();
     put(&source, "v");
     let file = source.path("file");
-    let arguments = ["--endpoints", &source.endpoint(), "snapshot", "save"];
-    run(Command::new(peer("etcdctl")).args(arguments).arg(&file));
+    save(&source, &file);
     let (without, builder) = {
         let without = kat(&[]);
         (without.clone(), without.flags(&["--wal-dir=wal"]))
@@ -126,6 +183,8 @@ fn a_restore_with_a_wal_directory_is_imported() {
     server.start_again();
     assert_eq!(get(&server), "v again");
     assert!(builder.path("data/member/snap/.touch").is_dir() && builder.path("wal").is_dir());
+    let left = || fs::read_dir(builder.path("wal")).unwrap().count();
+    until("the restored WAL is removed", || (left() == 0).then_some(()));
 }
 
 #[test]

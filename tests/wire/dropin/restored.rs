@@ -6,6 +6,7 @@ use std::process::Command;
 use etcd_client::{GetOptions, PutOptions};
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
+use crate::wait::until;
 
 /// Runs a stock program, which must succeed.
 fn run(program: &str, arguments: &[&str]) {
@@ -54,7 +55,9 @@ fn a_directory_that_etcdutl_has_restored_is_taken_over() {
         });
         server.start_again();
     }
-    assert!(builder.path("data/member/snap.imported/db").exists(), "etcd's files are kept");
+    let is_gone = |name: &str| !builder.path("data/member").join(name).exists();
+    let are_gone = || is_gone("snap.imported") && is_gone("wal.imported");
+    until("the restored files are removed", || are_gone().then_some(()));
 }
 
 #[test]
