@@ -1,10 +1,13 @@
-//! Members on a disk that holds mostly deleted data: they get out of it without more disk.
+//! Members on a disk that holds mostly deleted data: they get out of it without more disk, and the
+//! status names the files that stay.
 //!
-//! These tests mount a small file system in memory, which takes root.
+//! Most of these tests mount a small file system in memory, which takes root.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions};
+use serde_json::Value;
 
 use crate::disk::{SmallDisk, noise};
 use crate::process::Folder;
@@ -20,6 +23,25 @@ fn start(disk: &SmallDisk) -> Server {
 
 fn text(number: usize) -> String {
     noise(number, VALUE_BYTES)
+}
+
+/// Returns the output of `kat-agent status`.
+fn status(server: &Server, format: &str) -> String {
+    let folder = Folder::new();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    command.args(["status", "-o", format, "--endpoints", &server.endpoint()]);
+    String::from_utf8(command.output().unwrap().stdout).unwrap()
+}
+
+/// Returns the measurement of an only member's files, as the status has it.
+fn measured(server: &Server) -> Value {
+    let status: Value = serde_json::from_str(&status(server, "json")).unwrap();
+    status["nodes"][0]["details"]["disk"].clone()
+}
+
+fn metric(server: &Server, name: &str) -> Option<u64> {
+    let page = server.http_get("/metrics")?;
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 async fn delete_all(client: &mut Client) {
@@ -114,6 +136,77 @@ fn a_defragmentation_waits_for_the_snapshot_that_keeps_deleted_rows() {
         client.put("after", "1", None).await.unwrap();
     });
     until("the space is free", || (disk.free() > 100 << 20).then_some(()));
+}
+
+#[test]
+fn a_defragmentation_outlasts_its_client_and_a_crash_after_it() {
+    // The defragmentation waits for the purge, which takes four seconds.
+    let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=100ms"];
+    let mut server = Server::kat_with(&slow);
+    let runs = |server: &Server| metric(server, "etcd_disk_defrag_inflight") == Some(1);
+    let is_small = |server: &Server| {
+        metric(server, "etcd_mvcc_db_total_size_in_bytes").is_some_and(|bytes| bytes < 1 << 20)
+    };
+    block_on(async {
+        let (mut client, mut revision) = (connect(&server.endpoint()).await, 0);
+        for number in 0..40 {
+            let put = client.put("key", text(number), None).await;
+            revision = put.unwrap().header().unwrap().revision();
+        }
+        client.compact(revision, None).await.unwrap();
+        assert!(!is_small(&server));
+        let call = tokio::spawn(async move { client.defragment().await });
+        let has_begun = async || (runs(&server) || call.is_finished()).then_some(());
+        until_async("the defragmentation has begun", has_begun).await;
+        call.abort();
+    });
+    until("it has ended", || (is_small(&server) && !runs(&server)).then_some(()));
+    assert!(measured(&server)["storeBytes"].as_u64().unwrap() < 1 << 20);
+    server.start_again();
+    assert!(is_small(&server));
+}
+
+#[test]
+fn the_status_names_each_file_that_is_set_aside_with_its_size() {
+    let mut server = Server::builder(Program::Etcd).flags(&["--wal-dir=wal"]).start();
+    server.terminate();
+    server.start_again_as(Program::Kat);
+    let directories = [
+        "member/superseded",
+        "member/damaged-20270101T000000Z",
+        "member/forked-7",
+        "member/new-cluster-20270101T000000Z",
+        "member.removed",
+        "member-1800000000",
+        "stock-etcd",
+    ];
+    let mut expected = Vec::new();
+    for (bytes, name) in (1000_u16..).zip(directories) {
+        let directory = server.path("data").join(name);
+        fs::create_dir_all(directory.join("member")).unwrap();
+        fs::write(directory.join("member/file"), vec![0; bytes.into()]).unwrap();
+        expected.push((directory, u64::from(bytes)));
+    }
+    let size = |path: &std::path::Path| fs::metadata(path).unwrap().len();
+    let (snap, wal) = (server.path("data/member/snap.imported"), server.path("wal"));
+    let wal = wal.join("0000000000000000-0000000000000000.wal.imported");
+    expected.extend([(snap.clone(), size(&snap.join("db"))), (wal.clone(), size(&wal))]);
+    let shown = |(path, bytes): &(std::path::PathBuf, u64)| {
+        (path.canonicalize().unwrap().display().to_string(), *bytes)
+    };
+    let expected = BTreeMap::from_iter(expected.iter().map(shown));
+    let entry = |it: &Value| Some((it["path"].as_str()?.to_owned(), it["bytes"].as_u64()?));
+    until("the status has all files", || {
+        let disk = measured(&server);
+        let named: BTreeMap<_, _> = disk["setAside"].as_array()?.iter().filter_map(entry).collect();
+        (named == expected).then_some(())
+    });
+    let text = status(&server, "text");
+    assert!(expected.keys().all(|path| text.contains(path)), "{text}");
+    let sum = Some(expected.values().sum());
+    until("the metric follows", || {
+        (metric(&server, "kat_disk_set_aside_bytes") == sum).then_some(())
+    });
 }
 
 #[test]
@@ -216,12 +309,17 @@ fn a_conversion_waits_for_space_and_fits_on_a_tight_disk() {
     disk.fill_up_to(100 << 20);
     server.start_again_as(Program::Kat);
     server.wait_for("store_conversion_waits");
+    let waits = || metric(&server, "kat_disk_conversion_waits") == Some(1);
+    until("the metric says so", || waits().then_some(()));
+    assert_eq!(measured(&server)["conversionWaits"], true);
+    assert!(status(&server, "text").contains("waits for free disk space"));
     server.terminate();
     disk.make_room();
     disk.fill_up_to(300 << 20);
     server.start_again();
     server.wait_for("store_converted");
     until("the space is free", || (disk.free() > 380 << 20).then_some(()));
+    assert_eq!(measured(&server)["conversionWaits"], false);
     block_on(async {
         let mut client = connect(&endpoint).await;
         for number in 0..720 {

@@ -84,8 +84,8 @@ pub(super) struct Shared {
     pub(super) has_policy: AtomicBool,
     /// Whether all large rows are split.
     pub(super) is_converted: AtomicBool,
-    /// Whether the log says that their conversion waits for space.
-    pub(super) has_warned_of_room: AtomicBool,
+    /// Whether their conversion waits for disk space.
+    pub(super) conversion_waits: AtomicBool,
     /// Held during a slice of a purge, so that the conversion writes no purged row again.
     pub(super) purging: Mutex<()>,
     /// The quotas of prefixes on this member.
@@ -144,7 +144,7 @@ impl Shared {
         Shared {
             engine,
             is_converted: AtomicBool::new(converted.is_some_and(|it| it == ALL_CONVERTED)),
-            has_warned_of_room: AtomicBool::new(false),
+            conversion_waits: AtomicBool::new(false),
             purging: Mutex::default(),
             quota: AtomicI64::new(quota),
             is_auth_on: AtomicBool::new(state.accounts.is_on()),

@@ -100,6 +100,11 @@ pub(crate) fn remove_unfinished(data_dir: &Path) {
     candidates(data_dir).iter().for_each(|directory| remove_beside(directory));
 }
 
+/// Returns the patterns of the directories that restores have replaced.
+pub(crate) fn old_directories(data_dir: &Path) -> [PathBuf; 2] {
+    candidates(data_dir).map(|directory| with_suffix(&directory, &format!("{OLD}*")))
+}
+
 /// Tells whether a name in a data directory is that of an unfinished directory.
 pub(crate) fn is_unfinished(name: &str) -> bool {
     name.strip_prefix(MEMBER) == Some(RESTORING)

@@ -6,6 +6,7 @@ use super::{admin_routes, reload, systemd};
 use crate::context::node::NodeContext;
 use crate::{access, backup, certificates, join, moves, space, status};
 use kat_server::config::Inputs;
+use kat_server::member::status::UNTIL_DELETED;
 use kat_server::member::{Lifecycle, watch_health};
 
 /// Adds the parts of a node that other members meet from their first request on.
@@ -14,6 +15,9 @@ pub(crate) fn prepare(local: &NodeContext) {
     local.api.add_gauges(move || memory.gauges());
     space::yield_to_snapshots(local);
     status::add_facts(local);
+    let mut old = Vec::from(backup::swap::old_directories(&local.paths.data_dir));
+    old.push(local.paths.pki_dir.join("old-*"));
+    old.iter().for_each(|pattern| local.observer.add_set_aside(pattern, UNTIL_DELETED));
 }
 
 /// Starts the tasks. They end when the member stops serving.

@@ -19,7 +19,7 @@ use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
     End, Lifecycle, Member, Routes, Upkeep, check_at_start, limit_memory, member_exists, quota,
-    watch_health,
+    status, watch_health,
 };
 use crate::migration;
 use crate::process::{SecondSignal, Stop, notify, restart};
@@ -194,6 +194,10 @@ fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     lifecycle.spawn(watch_health(replica.clone()));
     if settings.pod.is_some() && settings.flags.number("quota-backend-bytes") == 0 {
         lifecycle.spawn(quota::follow_volume(replica.clone(), settings.data_dir.clone()));
+    }
+    if let Some(wal_dir) = wal_dir(settings) {
+        let observer = lifecycle.member.observer();
+        observer.add_set_aside(&wal_dir.join("*.imported"), status::UNTIL_FINISHED);
     }
     let urls = named_urls(&settings.flags);
     lifecycle.spawn(async move { transport.await_store(&urls).await });

@@ -277,6 +277,7 @@ fn a_store_is_saved_and_restored() {
     assert_eq!(kept, 1);
 
     let mut agent = run_again(&host);
+    until("the status names it", || said(&host, &["status"]).find("etcd-old-"));
     block_on(async {
         check_restored(&host.endpoint(), lease, revision, &before).await;
         let mut root = log_in(&host.endpoint(), "root").await;

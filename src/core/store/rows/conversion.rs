@@ -42,6 +42,7 @@ impl Reader {
             SpanRoom::Busy => return true,
             SpanRoom::Held => return false,
         };
+        shared.conversion_waits.store(false, Ordering::Relaxed);
         let from = engine.get(META, meta::CONVERTED).unwrap_or_default();
         let (mut bytes, mut last_large, mut next) = (0, None, ALL_CONVERTED.to_vec());
         engine.scan_long(REVISIONS, &from, None, &mut |key, row| {
@@ -72,13 +73,22 @@ impl Reader {
         }
         next != ALL_CONVERTED
     }
+
+    /// Tells whether the last step was left out for lack of disk space.
+    #[doc(hidden)]
+    pub fn conversion_waits(&self) -> bool {
+        self.shared().conversion_waits.load(Ordering::Relaxed)
+    }
 }
 
 impl Shared {
     fn warn_of_room(&self) {
-        // A store of less than a step has little to gain.
-        let is_large = STEP_BYTES as u64 <= self.state.read().in_use().unsigned_abs();
-        if is_large && !self.has_warned_of_room.swap(true, Ordering::Relaxed) {
+        let state = self.state.read();
+        let (in_use, split) = (state.in_use().unsigned_abs(), state.keyspace.split.whole);
+        drop(state);
+        // A store of less than a step has little to gain, and so has one with few whole rows.
+        let waits = STEP_BYTES as u64 <= in_use && split + STEP_BYTES_MIN <= in_use;
+        if !self.conversion_waits.swap(waits, Ordering::Relaxed) && waits {
             tracing::warn!(
                 event = "store_conversion_waits",
                 "older values stay uncompressed until the disk has more free space"

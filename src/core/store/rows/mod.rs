@@ -23,8 +23,9 @@
 //!   0.47 of the bytes in use, and tables took 0.40. The cost is that tables write more than twice
 //!   as much.
 //! - The codec is LZ4 instead of zstd, because every list decompresses its values. In tables, zstd
-//!   at level 1 took 2.3 times the CPU of LZ4. The cost is that pods take 0.36 of their size
-//!   instead of 0.27.
+//!   at level 1 took 2.3 times the CPU of LZ4. The cost is that the pods of the trial take 0.36
+//!   of their size instead of 0.27. The objects of a real API server took 0.51, from 0.37 for large
+//!   Pods to 1.0 for Helm's Secrets.
 //! - The values are in RocksDB's family `default`. An earlier release can therefore open the store,
 //!   find the newer format, and refuse it.
 //! - A cold list reads ahead on threads (`engine/prefetch.rs`), which costs CPU. RocksDB's batched

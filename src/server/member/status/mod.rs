@@ -9,7 +9,7 @@
 //! (`checks.rs`), and serves both on its peer port. For a status it asks all others
 //! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` keeps what
 //! only time shows, `space.rs` what fills the store, and `samples.rs` the last hour for the charts.
-//! `asked.rs` names the member to a command.
+//! `disk.rs` measures the member's files, and `asked.rs` names the member to a command.
 //! The types that releases have exported are in [`facts`], the others in `survey.rs`.
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
@@ -20,6 +20,7 @@
 
 mod asked;
 mod checks;
+mod disk;
 pub mod facts;
 mod histogram;
 mod observer;
@@ -34,6 +35,7 @@ mod timeline;
 
 pub use asked::Asked;
 pub use checks::{APPLY_WITHIN, ELECTION_MAX, Unreached, reason};
+pub use disk::{UNTIL_DELETED, UNTIL_FINISHED};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;

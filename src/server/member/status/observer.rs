@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+use super::disk::Disk;
 use super::facts::NodeFacts;
 use super::samples::{Sample, Samples};
 use super::space::Space;
@@ -30,6 +31,7 @@ pub struct Observer {
     pub(super) timeline: Timeline,
     pub(super) samples: Samples,
     pub(super) space: Space,
+    pub(super) disk: Arc<Disk>,
     additions: Mutex<Additions>,
 }
 
@@ -60,6 +62,7 @@ impl Observer {
             timeline: Timeline::default(),
             samples: Samples::default(),
             space: Space::default(),
+            disk: Arc::new(Disk::new(data_dir)),
             additions: Mutex::default(),
         })
     }
@@ -68,6 +71,12 @@ impl Observer {
     /// raft's messages, so it must not wait for a disk.
     pub fn add(&self, source: impl Fn(&mut Notes) + Send + Sync + 'static) {
         self.additions.lock().sources.push(Arc::new(source));
+    }
+
+    /// Names further files that stay until some event, in the status. The last `*` in the file name
+    /// of the pattern stands for any text.
+    pub fn add_set_aside(&self, pattern: &Path, until: &'static str) {
+        self.disk.add(pattern, until);
     }
 
     /// Lets a node add the facts that only nodes have, such as backups.

@@ -57,7 +57,10 @@ pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
 /// Collects the facts of the member, with those of its features and of its front end.
 pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     let Additions { sources, completion, tls } = observer.additions();
-    let (mut facts, on_disk) = tokio::join!(in_memory(observer), read_disk(observer, tls));
+    // After a timeout, the last measurement is reported.
+    let measured = timeout(OWN_TIMEOUT, observer.disk.measure(observer.replica.reader()));
+    let (mut facts, on_disk, _) =
+        tokio::join!(in_memory(observer), read_disk(observer, tls), measured);
     let OnDisk { free_bytes, certificate, is_way_back_closed } = on_disk;
     facts.disk = free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < FREE_BYTES_MIN });
     let room = free_bytes.map(Transport::largest_snapshot);
@@ -71,6 +74,7 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     }
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
     observer.space.describe(observer.replica.reader(), &mut facts, &mut notes);
+    observer.disk.describe(&mut notes);
     permissions::note_duplicates(observer.replica.reader(), &mut notes);
     notes.fact("started", &observer.started);
     if observer.api.is_at_connection_limit() {

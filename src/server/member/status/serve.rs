@@ -79,13 +79,16 @@ impl Drop for Registered {
 /// Observes the member. Its queries and additions end when this future is dropped.
 pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
     let registered = Registered(Arc::clone(observer));
+    let disk = Arc::clone(&observer.disk);
+    observer.api.add_gauges(move || disk.gauges());
     async move {
-        let Observer { replica, api, timeline, samples, space, .. } = &*registered.0;
+        let Observer { replica, api, timeline, samples, space, disk, .. } = &*registered.0;
         let load = api.load();
         tokio::join!(
             timeline.run(replica),
             samples::run(replica, api, samples),
-            space.run(replica.reader(), &load)
+            space.run(replica.reader(), &load),
+            disk.run(replica.reader())
         );
         drop(registered);
     }

@@ -1,0 +1,182 @@
+//! [`Disk`]: the real size of a member's files, and the files that kat has set aside.
+//!
+//! `dbSize` counts rows before their compression, and no other file. Code that keeps a file beyond
+//! its own work adds the name to [`SET_ASIDE`], so that no space is taken without a mention.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf, absolute};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::survey::Notes;
+use crate::member::data_dir::{LOG, MEMBER, STATE};
+use crate::member::kept;
+use kat_core::store::Reader;
+use kat_core::tasks::spawn_blocking;
+use kat_proto::units::size;
+use kat_wire::api::Gauge;
+
+/// The end of files that kat never deletes.
+pub const UNTIL_DELETED: &str = "you delete it";
+/// The end of etcd's old files.
+pub const UNTIL_FINISHED: &str = "the migration is finished";
+const UNTIL_NEEDED: &str = "the disk needs the space";
+
+/// The files that may stay in a data directory, and the event that ends each. Unfinished files that
+/// the next start removes are not listed.
+const SET_ASIDE: [(&str, &str); 13] = [
+    ("member/superseded*", "it is a week old, or the disk needs the space"),
+    ("member/damaged-*", UNTIL_NEEDED),
+    ("member.removed*", UNTIL_NEEDED),
+    ("member/*.imported", UNTIL_FINISHED),
+    ("member/wal/*.imported", UNTIL_FINISHED),
+    ("member/forked-*", UNTIL_DELETED),
+    ("member/new-cluster-*", UNTIL_DELETED),
+    // The store of a node before its `join`, and of any member before a restore.
+    ("member-*", UNTIL_DELETED),
+    // An interrupted first start, if the member has come from elsewhere since.
+    ("member.new*", UNTIL_DELETED),
+    ("member/new*", UNTIL_DELETED),
+    // The manual has the operator create these two.
+    ("restored*", UNTIL_DELETED),
+    ("stock-etcd*", UNTIL_DELETED),
+    ("uploaded.db*", UNTIL_DELETED),
+];
+
+/// How often the files are measured for the metrics, which must not wait for a disk.
+const MEASURE_EVERY: Duration = Duration::from_secs(5);
+
+/// The places of a member's files, and their last measurement.
+pub(in crate::member) struct Disk {
+    member_dir: PathBuf,
+    patterns: Mutex<Vec<(PathBuf, &'static str)>>,
+    last: Mutex<Option<Sizes>>,
+    /// Held during a measurement, so that a disk that hangs blocks only one thread.
+    measuring: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// One measurement.
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Sizes {
+    /// All generations of the store: a second one exists while a snapshot arrives.
+    store_bytes: u64,
+    log_bytes: u64,
+    conversion_waits: bool,
+    set_aside: Vec<SetAside>,
+}
+
+/// A file or a directory that the member does not use.
+#[derive(Clone, Serialize)]
+struct SetAside {
+    path: String,
+    bytes: u64,
+    until: &'static str,
+}
+
+impl Disk {
+    pub(super) fn new(data_dir: &Path) -> Disk {
+        let disk = Disk {
+            member_dir: data_dir.join(MEMBER),
+            patterns: Mutex::default(),
+            last: Mutex::default(),
+            measuring: Arc::default(),
+        };
+        SET_ASIDE.iter().for_each(|(pattern, until)| disk.add(&data_dir.join(pattern), until));
+        disk
+    }
+
+    pub(super) fn add(&self, pattern: &Path, until: &'static str) {
+        self.patterns.lock().push((absolute(pattern).unwrap_or_else(|_| pattern.into()), until));
+    }
+
+    /// Keeps the measurement fresh. It never returns.
+    pub(super) async fn run(self: &Arc<Disk>, reader: &Reader) {
+        loop {
+            self.measure(reader).await;
+            sleep(MEASURE_EVERY).await;
+        }
+    }
+
+    /// Measures the files on another thread.
+    pub(super) async fn measure(self: &Arc<Disk>, reader: &Reader) {
+        let turn = Arc::clone(&self.measuring).lock_owned().await;
+        let (disk, conversion_waits) = (Arc::clone(self), reader.conversion_waits());
+        let measured = spawn_blocking(move || {
+            let sizes = disk.read(conversion_waits);
+            *disk.last.lock() = Some(sizes);
+            drop(turn);
+        });
+        measured.await.ok();
+    }
+
+    fn read(&self, conversion_waits: bool) -> Sizes {
+        let patterns = self.patterns.lock().clone();
+        let mut found = BTreeMap::new();
+        for (pattern, until) in patterns {
+            for path in matches(&pattern) {
+                // Through a link, two patterns may reach the same file.
+                found.entry(path.canonicalize().unwrap_or(path)).or_insert(until);
+            }
+        }
+        let set_aside = |(path, until): (PathBuf, _)| SetAside {
+            bytes: bytes(&path),
+            path: path.display().to_string(),
+            until,
+        };
+        let stores = matches(&self.member_dir.join(format!("{STATE}*")));
+        Sizes {
+            store_bytes: stores.iter().map(|store| bytes(store)).sum(),
+            log_bytes: bytes(&self.member_dir.join(LOG)),
+            conversion_waits,
+            set_aside: found.into_iter().map(set_aside).collect(),
+        }
+    }
+
+    /// Adds the last measurement to a status.
+    pub(super) fn describe(&self, notes: &mut Notes) {
+        let Some(sizes) = self.last.lock().clone() else { return };
+        notes.fact("disk", &sizes);
+        let (store, log) = (size(sizes.store_bytes), size(sizes.log_bytes));
+        let waits = " (the conversion that compresses older values waits for free disk space)";
+        let waits = if sizes.conversion_waits { waits } else { "" };
+        notes.line("Disk", format!("store {store} + log {log}{waits}"));
+        for SetAside { path, bytes, until } in sizes.set_aside {
+            notes.line("Kept", format!("{path} ({}) until {until}", size(bytes)));
+        }
+    }
+
+    pub(super) fn gauges(&self) -> Vec<Gauge> {
+        let Some(sizes) = self.last.lock().clone() else { return Vec::new() };
+        let set_aside: u64 = sizes.set_aside.iter().map(|it| it.bytes).sum();
+        let gauges = [
+            ("kat_disk_store_bytes", "Size of the store's files.", sizes.store_bytes),
+            ("kat_disk_log_bytes", "Size of the raft log's files.", sizes.log_bytes),
+            ("kat_disk_set_aside_bytes", "Size of the files that kat has set aside.", set_aside),
+            (
+                "kat_disk_conversion_waits",
+                "Whether the compression of older values waits for disk space.",
+                sizes.conversion_waits.into(),
+            ),
+        ];
+        gauges.map(|(name, help, value)| (name, help, value.cast_signed())).into()
+    }
+}
+
+/// Lists the paths that match a pattern. The last `*` in its file name stands for any text.
+fn matches(pattern: &Path) -> Vec<PathBuf> {
+    let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+    let Some((start, end)) = name.rsplit_once('*') else { return Vec::new() };
+    let entries = pattern.with_file_name("").read_dir().into_iter().flatten().flatten();
+    let is_match = |name: &str| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end));
+    entries.filter(|it| is_match(&it.file_name().to_string_lossy())).map(|it| it.path()).collect()
+}
+
+/// Returns the size of a file, or of the files below a directory.
+fn bytes(path: &Path) -> u64 {
+    path.metadata().map_or(0, |found| if found.is_dir() { kept::bytes(path) } else { found.len() })
+}
