@@ -33,7 +33,7 @@ use kat_server::member::status::WARNING_PERCENT;
 
 /// The remedy for a disk that is nearly full.
 pub(in super::super) const FULL_DISK_HINT: &str =
-    "remove other files on that disk, such as old logs, or enlarge it";
+    "remove other files on that disk, such as old logs, enlarge it, or delete keys and compact";
 /// The part of the quota from which on an alarm stays, in percent.
 const FULL_PERCENT: i64 = 90;
 

@@ -1,4 +1,5 @@
-//! Warns of a member whose disk could not take a snapshot: after an outage it would never catch up.
+//! Warns of a member whose disk could not take a snapshot beside its store. After an outage it
+//! would need a repair, and so two other healthy members.
 
 use super::setup::Setup;
 use super::verdict::Verdict;
@@ -23,8 +24,8 @@ fn problem(facts: &NodeFacts, store: u64, setup: Setup) -> Option<Problem> {
     }
     let when = if room < store { "cannot" } else { "soon cannot" };
     let text = format!(
-        "{} {when} catch up after an outage: its disk has room for a snapshot of {}, and the store \
-         has {}",
+        "{} {when} catch up after an outage without deleting its store: its disk has room for a \
+         snapshot of {}, and the store has {}",
         facts.name,
         size(room),
         size(store)

@@ -219,7 +219,9 @@ fn behind(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
         }
         Some(room) if room < store => (
             format!(": its disk has room for a snapshot of {}, not of {}", size(room), size(store)),
-            "free space on its disk; it then catches up by itself".to_owned(),
+            "wait a minute: unless KAT_REPAIR is off, it deletes its own store if that makes room. \
+             Otherwise free space on its disk, or make the store smaller"
+                .to_owned(),
         ),
         _ => (
             String::new(),

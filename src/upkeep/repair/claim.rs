@@ -47,7 +47,7 @@ pub async fn claim(
     lost: Lost,
 ) -> Result<Identity, Declined> {
     let Lost { text, cluster, member, urls, waits } = lost;
-    let (damage, clock) = (Damage { fault: Fault::Log, text }, network.clock());
+    let (damage, clock) = (Damage::new(Fault::Log, text), network.clock());
     repairer.check_limit(&damage)?;
     let event = "member_lost";
     tracing::error!(event, damage = damage.text, "the member has lost its raft log");

@@ -16,6 +16,10 @@ pub struct Damage {
     pub fault: Fault,
     /// The damage, in words.
     pub text: String,
+    /// Whether the store is intact, and only takes the space that a snapshot needs. Its repair says
+    /// nothing about the disk, so it is neither limited nor remembered.
+    #[serde(default, rename = "isStale", skip_serializing_if = "std::ops::Not::not")]
+    pub is_stale: bool,
 }
 
 /// Damage that is not repaired yet.
@@ -58,6 +62,13 @@ pub struct Entry {
     pub ended: Option<i64>,
     /// The directory with the damaged files, if they were kept.
     pub kept: Option<String>,
+}
+
+impl Damage {
+    /// Describes a part that has lost data.
+    pub fn new(fault: Fault, text: impl Into<String>) -> Damage {
+        Damage { fault, text: text.into(), is_stale: false }
+    }
 }
 
 impl Known {

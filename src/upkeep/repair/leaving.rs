@@ -31,7 +31,10 @@ pub(super) async fn await_turn(
 ) -> Option<Damage> {
     let (beacon, own) = (network.beacon(), replica.identity());
     let mut applied = replica.status().applied;
-    while replica.known_damage().is_some() {
+    let stale_at = applied;
+    let is_behind = || repairer.is_stale() && replica.status().applied == stale_at;
+    // A forked store has writes that no other member has.
+    while replica.known_damage().is_some() || is_behind() && !replica.is_forked() {
         let damage = repairer.0.found.borrow().clone()?;
         let (known, now_applied) = (Known::of(replica), replica.status().applied);
         let answers = survey(network, own, replica.history(), &known.peer_urls()).await;
@@ -81,7 +84,7 @@ async fn prepare(
 ) -> Result<(), Report> {
     let host = repairer.host();
     let unable = |what: String, fix: &str| Err(Kind::REPAIR_DUE.report(what, fix));
-    if REPAIRS_MAX <= repairer.recent().len() && host.exists(Place::Repairs) {
+    if !damage.is_stale && REPAIRS_MAX <= repairer.recent().len() && host.exists(Place::Repairs) {
         let record = host.path(Place::Repairs);
         let fix = format!("replace its disk. To repair it once more:   rm {}", quoted(&record));
         return unable(format!("it has had {REPAIRS_MAX} repairs in a day"), &fix);

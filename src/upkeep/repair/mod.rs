@@ -13,6 +13,9 @@
 //! backup or a transfer keeps voting until its turn, because its exit could cost the quorum. If
 //! that repair fails and the store still opens, the member serves again, and retries in an hour.
 //!
+//! A member whose disk has no room for a snapshot beside its stale store takes the same steps: only
+//! a closed member can give the space of its store to the new one.
+//!
 //! A repair of the store keeps the member's id, term and vote. The log keeps all entries if it has
 //! the last entry of the new store; otherwise it begins after the store, as after a snapshot.
 //!

@@ -56,7 +56,7 @@ pub fn on_crash(repairer: &Repairer, panic: &Panic) -> Option<Report> {
 pub fn on_outdated(repairer: &Repairer, replica: &Replica) -> Option<Report> {
     (replica.was_log_torn() && repairer.is_possible(Fault::Log)).then(|| {
         let text = "the end of the raft log is damaged, and had acknowledged entries";
-        let damage = Damage { fault: Fault::Log, text: text.to_owned() };
+        let damage = Damage::new(Fault::Log, text);
         repairer.write_pending(damage, None).err().unwrap_or_else(|| stopped(text))
     })
 }
@@ -142,7 +142,7 @@ async fn examine(repairer: &Repairer, refusal: &Report) -> Result<Option<Damage>
         Err(report) if report.is_damage() => Fault::Log,
         Err(_) => return Ok(None),
     };
-    repairer.hindrance(fault).map_or(Ok(Some(Damage { fault, text })), Err)
+    repairer.hindrance(fault).map_or(Ok(Some(Damage::new(fault, text))), Err)
 }
 
 /// Replaces a damaged store by that of another member. `damaged` is its generation, if an earlier
@@ -168,8 +168,10 @@ async fn rebuild(
     let damaged = damaged.unwrap_or(log.generation);
     if damaged == log.generation {
         repairer.check_limit(damage)?;
-        let text = "the store is damaged; its log is intact";
-        tracing::error!(event = "store_damaged", damage = damage.text, "{text}");
+        if !damage.is_stale {
+            let text = "the store is damaged; its log is intact";
+            tracing::error!(event = "store_damaged", damage = damage.text, "{text}");
+        }
         repairer.close(network, Some(log.identity));
         let mut sources = Sources::new(repairer, network, log, waits);
         sources.await_turn().await?;

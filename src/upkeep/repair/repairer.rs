@@ -186,14 +186,26 @@ impl Repairer {
         }
         self.0.found.send_if_modified(|found| {
             // The replacement of a member also replaces its store.
-            let is_news = found
-                .as_ref()
-                .is_none_or(|it| (it.fault, damage.fault) == (Fault::Store, Fault::Log));
+            let is_news = found.as_ref().is_none_or(|it| {
+                (it.fault, damage.fault) == (Fault::Store, Fault::Log)
+                    || it.is_stale && !damage.is_stale
+            });
             if is_news {
                 *found = Some(damage);
             }
             is_news
         });
+    }
+
+    /// Takes the news that the leader's snapshot fits only in the place of this member's store.
+    pub fn report_stale(&self) {
+        let text = "the member needs a snapshot, and its disk has no room for two stores";
+        self.report(Damage { is_stale: true, ..Damage::new(Fault::Store, text) });
+    }
+
+    /// Tells whether the running member waits for a repair only because of such a snapshot.
+    pub fn is_stale(&self) -> bool {
+        self.0.found.borrow().as_ref().is_some_and(|damage| damage.is_stale)
     }
 
     /// Runs work on the files of the closed member, on a thread that may block. Damage at which an
@@ -231,7 +243,7 @@ impl Repairer {
             let is_mended = matches!(panic.cause, Cause::FileLost | Cause::RecordLost);
             return is_mended && self.is_possible(Fault::Store);
         };
-        let damage = Damage { fault, text: panic.text.clone() };
+        let damage = Damage::new(fault, &panic.text);
         // A repair that meets damage counts, or a disk that damages all it writes would loop.
         let is_counted = || self.unfinished().is_none() || self.finish_entry().is_ok();
         self.is_possible(fault) && is_counted() && self.write_pending(damage, None).is_ok()
@@ -316,7 +328,7 @@ impl Repairer {
     /// Refuses a third repair in a day.
     pub(crate) fn check_limit(&self, damage: &Damage) -> Result<(), Report> {
         let count = self.recent().len();
-        if count < REPAIRS_MAX {
+        if count < REPAIRS_MAX || damage.is_stale {
             return Ok(());
         }
         let what =
@@ -413,6 +425,7 @@ impl Repairer {
                 entry.ended = Some(self.host().time().as_second());
                 finished = Some(entry.clone());
             }
+            entries.retain(|entry| !entry.damage.is_stale);
         })?;
         Ok(finished)
     }

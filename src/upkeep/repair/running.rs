@@ -30,7 +30,7 @@ const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
 pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     network.beacon().set(State::Serving);
     called::watch(repairer, network, replica);
-    if let Some(Failed { damage, .. }) = repairer.0.failed.get() {
+    if let Some(Failed { damage, .. }) = repairer.0.failed.get().filter(|it| !it.damage.is_stale) {
         replica.set_known_damage(replica.store_generation(), Some(damage.text.clone()));
         repairer.report(damage.clone());
     }
@@ -47,7 +47,7 @@ async fn take_findings(repairer: &Repairer, replica: &Replica) {
     loop {
         replica.next_finding().await;
         if let Some(text) = replica.known_damage() {
-            repairer.report(Damage { fault: Fault::Store, text });
+            repairer.report(Damage::new(Fault::Store, text));
         }
         if replica.is_forked() {
             // After a restart and a compaction, the member could not find the fork again.

@@ -218,7 +218,7 @@ impl Task<'_> {
         // A snapshot may have replaced the damaged files meanwhile.
         if self.state.replica.known_damage().is_some() {
             let fault = if *kind == FindingKind::DamagedLog { Fault::Log } else { Fault::Store };
-            self.repairer.report(Damage { fault, text: text.clone() });
+            self.repairer.report(Damage::new(fault, text));
         }
     }
 }

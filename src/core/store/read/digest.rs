@@ -123,7 +123,8 @@ impl Reader {
     }
 
     /// Returns the size of the files of the store.
-    pub(crate) fn disk_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn disk_bytes(&self) -> u64 {
         self.shared().engine.disk_bytes()
     }
 }

@@ -145,7 +145,7 @@ impl Host for Disk {
         }
         let spare = spare.into_iter().flat_map(|files| self.list(files)).find(|it| it.exists());
         let Some(damaged) = spare else { return self.check_room(bytes, None) };
-        let text = "deleting the damaged store: the disk has no room for both";
+        let text = "deleting the old store: the disk has no room for both";
         tracing::warn!(event = "damaged_store_deleted", "{text}");
         pinned::remove_dir_all(&damaged).map_err(|why| disk("make room in", &self.member_dir, &why))
     }

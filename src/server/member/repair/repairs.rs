@@ -118,7 +118,8 @@ impl Repairs {
         async move {
             // A store that is always alone leaves the files of an earlier cluster as they are.
             if !repairer.setup().peer_urls.is_empty() {
-                tokio::join!(repair::run(&repairer, &transport, &replica), pruning);
+                let making_way = make_way(&repairer, &transport, replica.reader());
+                tokio::join!(repair::run(&repairer, &transport, &replica), pruning, making_way);
             }
         }
     }
@@ -128,6 +129,15 @@ impl Repairs {
         self.standby.serves_clients.cancel();
         if self.owns_process && self.closed_as().is_some() {
             notify(&[NotifyState::Status("serving")]);
+        }
+    }
+}
+
+/// Begins a repair if the store takes the space that the leader's snapshot needs.
+async fn make_way(repairer: &Repairer, transport: &Transport, reader: &Reader) {
+    loop {
+        if transport.refused_snapshot().await <= reader.disk_bytes() {
+            repairer.report_stale();
         }
     }
 }
@@ -160,7 +170,8 @@ fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
         notes.problem(Health::Degraded, text, "Check its kernel log, and replace its disk");
     }
     if let Some((obstacle, fix)) = repairer.obstacle() {
-        let text = format!("{name} is damaged, and its repair waits: {obstacle}");
+        let state = if repairer.is_stale() { "has no room for a snapshot" } else { "is damaged" };
+        let text = format!("{name} {state}, and its repair waits: {obstacle}");
         notes.problem(Health::Degraded, text, fix);
     }
 }
@@ -200,7 +211,7 @@ mod tests {
     fn an_interrupted_repair_counts_once_and_the_third_in_a_day_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let start = || open(folder.path(), Repair::Store);
-        let damage = Damage { fault: Fault::Store, text: "a bad block".to_owned() };
+        let damage = Damage::new(Fault::Store, "a bad block");
         for _repair in 0..2 {
             (0..3).for_each(|_kill| start().begin(&damage).unwrap());
             assert_eq!(start().unfinished().as_ref(), Some(&damage));
@@ -212,6 +223,18 @@ mod tests {
         all[0].ended = all[0].ended.map(|it| it - 25 * 3600);
         start().host().save(Place::Repairs, Some(&serde_json::to_vec(&all).unwrap())).unwrap();
         start().begin(&damage).unwrap();
+    }
+
+    #[test]
+    fn the_repair_of_a_stale_store_is_neither_counted_nor_limited() {
+        let folder = tempfile::tempdir().unwrap();
+        let damage = Damage::new(Fault::Store, "a bad block");
+        let stale = Damage { is_stale: true, ..damage.clone() };
+        for (damage, count) in [(&stale, 0), (&damage, 1), (&damage, 2), (&stale, 2)] {
+            open(folder.path(), Repair::Store).begin(damage).unwrap();
+            open(folder.path(), Repair::Store).finish().unwrap();
+            assert_eq!(open(folder.path(), Repair::Store).recent().len(), count);
+        }
     }
 
     #[test]
@@ -232,7 +255,7 @@ mod tests {
     fn a_disk_that_damages_each_new_store_stops_the_repairs() {
         let folder = tempfile::tempdir().unwrap();
         let panic = Cause::Damaged(folder.path().join("member/state.1")).with("checksum");
-        let damage = Damage { fault: Fault::Store, text: panic.text.clone() };
+        let damage = Damage::new(Fault::Store, &panic.text);
         for _import in 0..2 {
             let repairs = open(folder.path(), Repair::Store);
             repairs.begin(&damage).unwrap();

@@ -72,6 +72,20 @@ impl Transport {
         }
     }
 
+    /// Waits until a snapshot is refused for its size, and returns the bytes that it has lacked.
+    #[doc(hidden)]
+    pub async fn refused_snapshot(&self) -> u64 {
+        loop {
+            let lacking = self.attached().ok().map(|local| local.arrivals.room.lacking.subscribe());
+            if let Some(mut lacking) = lacking
+                && lacking.changed().await.is_ok()
+            {
+                return *lacking.borrow();
+            }
+            sleep(ATTACHED_EVERY).await;
+        }
+    }
+
     /// Tells whether a snapshot is arriving, which needs the free space of the disk.
     #[doc(hidden)]
     pub fn is_receiving_snapshot(&self) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::transport::refused::Refused;
 use kat_core::tasks::spawn_blocking;
@@ -32,6 +33,8 @@ pub(crate) struct Room {
     /// Called in their order, until the snapshot fits.
     pub(crate) free_space: Mutex<Vec<FreeSpace>>,
     claims: AtomicUsize,
+    /// The bytes that the last refused snapshot has lacked.
+    pub(super) lacking: watch::Sender<u64>,
 }
 
 /// Marks the free space as needed by a snapshot, until it is dropped.
@@ -77,10 +80,11 @@ impl Room {
         if free >= least && least < u64::MAX {
             return Ok(());
         }
+        self.lacking.send_replace(least - free);
         let [size, needed, free] = [size, least, free].map(units::size);
         let text = format!(
             "a snapshot of {size} needs {needed} of free space, and the disk has {free} left: \
-             free disk space"
+             see kat-agent status"
         );
         Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()))
     }
