@@ -17,7 +17,7 @@ use serde_json::Value;
 pub const REPAIR: &str = "\
     keep the data directory. If the other members have a quorum, remove this one from the cluster, \
     and add it again with a new directory; if no member has the data, restore a snapshot. \
-    `kat-agent snapshot save FILE --data-dir DIR` reads an intact store beside a damaged raft log";
+    `kat-agent snapshot save FILE --data-dir DIR` saves the intact keys, and lists the others";
 
 /// One failure, as it is printed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

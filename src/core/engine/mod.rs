@@ -140,6 +140,12 @@ pub trait Engine: Send + Sync {
         self.scan(family, from, to, visit);
     }
 
+    /// Does the same as [`Engine::scan`], and ignores checksums. The rows may be wrong.
+    #[doc(hidden)]
+    fn scan_unverified(&self, family: Family, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        self.scan(family, from, Some(to), visit);
+    }
+
     /// Takes a batch; on return it is visible, not yet durable.
     fn write(&self, batch: Batch);
 

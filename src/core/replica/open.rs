@@ -238,10 +238,9 @@ pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
 
 /// Applies the committed entries that follow a store, from consecutive writes to a damaged log.
 pub fn apply_remains(store: &mut Store, writes: &dyn Engine) {
-    let applied = store.reader().applied();
-    consensus::replay_remains(writes, applied, &mut |Committed { index, term, data, .. }| {
-        store.apply(index, term, &data);
-    });
+    let (applied, is_sole_voter) = (store.reader().applied(), store.reader().members().len() == 1);
+    let mut apply = |Committed { index, term, data, .. }| drop(store.apply(index, term, &data));
+    consensus::replay_remains(writes, applied, is_sole_voter, &mut apply);
 }
 
 /// Starts raft behind the last applied entry.

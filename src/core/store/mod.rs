@@ -81,6 +81,7 @@ mod permissions;
 // Compaction, opening a store, snapshots, and migration from etcd.
 mod compaction;
 mod open;
+mod salvage;
 mod snapshot;
 #[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod stock;
@@ -128,6 +129,8 @@ pub use outcome::{
 };
 pub use reader::Reader;
 pub use rejection::{Denied, Rejection};
+#[doc(hidden)]
+pub use salvage::Losses;
 pub use schema::{ENGINE, FORMAT};
 pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT, SEGMENTS_FORMAT};
 pub use view::Pace;

@@ -1,16 +1,19 @@
 //! `kat-agent snapshot save`: writes the store of a member as a file that etcd's tools read.
 //!
 //! A running node sends its store over the admin socket; of a stopped one the data directory is
-//! opened. Neither needs a quorum. If the raft log is damaged, the store is read without it. Any
-//! other running member is read through its client URL.
+//! opened. Neither needs a quorum. Of a damaged member, the intact keys are saved. Any other
+//! running member is read through its client URL.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
+use std::mem::ManuallyDrop;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::body::Body;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use futures::StreamExt as _;
 use http::Method;
 
@@ -41,6 +44,8 @@ pub enum Target {
     File(PathBuf),
     /// Somewhere else, such as a pipe.
     Stream(Box<dyn Write + Send>),
+    /// A stream that gets gzip. Only a whole snapshot ends with gzip's checksum.
+    Gzip(Box<dyn Write + Send>),
 }
 
 /// A snapshot that was saved.
@@ -104,6 +109,15 @@ async fn save_from(
         Target::Stream(mut out) => {
             let name = Path::new("standard output");
             return Ok((None, copy(origin, &mut out, name, progress).await?));
+        }
+        Target::Gzip(out) => {
+            let name = Path::new("standard output");
+            // After a failure, dropping the encoder would add the checksum to a part.
+            let mut gzip = ManuallyDrop::new(GzEncoder::new(out, Compression::fast()));
+            let warning = copy(origin, &mut *gzip, name, progress).await?;
+            let ended = ManuallyDrop::into_inner(gzip).finish().and_then(|mut out| out.flush());
+            ended.map_err(|why| cannot_write(name, &why))?;
+            return Ok((None, warning));
         }
         Target::File(path) if is_stream(&path) => {
             return Ok((None, copy(origin, open_stream(&path)?, &path, progress).await?));
@@ -211,7 +225,7 @@ enum Source {
     Running(Admin),
     /// The store of a node that does not run.
     Stopped(Box<StoppedMember>, Lock),
-    /// The same without its raft log.
+    /// The intact keys of a damaged member.
     Salvaged(Box<Salvaged>, Lock),
 }
 
@@ -236,9 +250,9 @@ impl Source {
                 let advise = |report| if is_node { with_repair(report, data_dir) } else { report };
                 tokio::task::block_in_place(|| match StoppedMember::open(data_dir, &options) {
                     Ok(member) => Ok(Source::Stopped(Box::new(member), lock)),
-                    Err(refusal) => match Salvaged::open(data_dir, &options.store, &refusal) {
-                        Some(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
-                        None => Err(advise(refusal).into()),
+                    Err(refusal) => match Salvaged::open(data_dir, &options.store, refusal) {
+                        Ok(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
+                        Err(refusal) => Err(advise(refusal).into()),
                     },
                 })
             }

@@ -182,7 +182,7 @@ pub(crate) fn repair(data_dir: &Path) -> String {
     let dir = quoted(data_dir);
     format!(
         "if other nodes have the data, {}\n\
-         if not, restore a backup, or the store if only the raft log is damaged:\n\
+         if not, restore a backup, or the intact keys of this store:\n\
          kat-agent snapshot save FILE --data-dir {dir}\n\
          kat-agent snapshot list --data-dir {dir}\n\
          kat-agent snapshot restore FILE --data-dir {dir}",

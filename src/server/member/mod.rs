@@ -31,7 +31,7 @@
 //! - `archive/`: writes the archive, and serves `history` and `undo`.
 //! - `repair/`: repairs a damaged member from the others; `kept.rs` keeps its old files.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
-//! - `salvage.rs`: reads the store of a member whose raft log is damaged.
+//! - `salvage.rs`: reads what is intact of a damaged member.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
 //!
 //! Deliberately not here: the configuration, and the keys under `/kat/`.

@@ -1,20 +1,23 @@
-//! [`Salvaged`]: the store of a stopped member whose raft log is damaged or missing.
+//! [`Salvaged`]: the intact keys of a stopped member whose raft log or store is damaged.
 //!
-//! The store is read in a temporary directory, like any stopped member (`stopped.rs`). The
-//! committed entries that can still be read from the log are applied to that copy.
+//! The store is read in a temporary directory, like any stopped member (`stopped.rs`). If it is
+//! damaged, its intact rows are copied into a new engine there. The committed entries that can
+//! still be read from the log are then applied.
 
+use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use tempfile::TempDir;
 
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::member::LOG_ENGINE;
-use super::stopped::{catch, copy_anywhere};
-use crate::errors::Report;
-use kat_core::engine::{RaftLog, RocksGenerations};
+use super::stopped::{catch, copy_anywhere, no_room};
+use crate::errors::{Kind, Report};
+use kat_core::engine::{Damage, Generations as _, RaftLog, RocksGenerations, engine_failure};
 use kat_core::replica::apply_remains;
-use kat_core::store::{self, Reader, Store};
+use kat_core::store::{self, Losses, Reader, Store, key_text};
 
 /// A store that may lack acknowledged writes.
 pub struct Salvaged {
@@ -26,39 +29,83 @@ pub struct Salvaged {
 }
 
 impl Salvaged {
-    /// Reads the newest intact store of a data directory, whose member does not open because of
+    /// Reads the newest usable store of a data directory, whose member does not open because of
     /// `refusal`. This blocks, and changes nothing there. The caller holds the lock.
-    pub fn open(data_dir: &Path, options: &store::Options, refusal: &Report) -> Option<Salvaged> {
-        let cause = refusal.why.as_ref().unwrap_or(&refusal.what);
-        if !refusal.is_damage() && !cause.contains("Input/output error") {
-            return None;
-        }
-        let place = fs::canonicalize(data_dir.join(MEMBER)).ok()?;
-        let copy = copy_anywhere(&place, &[STATE]).ok()?;
-        let states = RocksGenerations::new(copy.path().to_owned(), STATE, store::ENGINE);
-        let read = |generation: u64| {
+    ///
+    /// # Errors
+    /// The refusal, if nothing can be saved; or a temporary directory without space.
+    pub fn open(dir: &Path, options: &store::Options, refusal: Report) -> Result<Salvaged, Report> {
+        let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
+        let is_damage = refusal.is_damage() || cause.contains("Input/output error");
+        let place = fs::canonicalize(dir.join(MEMBER)).ok().filter(|_| is_damage);
+        let copy = place.as_ref().and_then(|place| copy_anywhere(place, &[STATE]).ok());
+        let Some((place, copy)) = place.zip(copy) else { return Err(refusal) };
+        let [states, copies] = [STATE, "salvaged"]
+            .map(|name| RocksGenerations::new(copy.path().to_owned(), name, store::ENGINE));
+        let read_whole = |generation| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
             store.reader().check_values(&mut |_| true).ok()?;
-            let from = store.reader().applied().0 + 1;
-            let last = RaftLog::visit_remains(&place.join(LOG), LOG_ENGINE, from, &mut |writes| {
-                apply_remains(&mut store, writes);
-            });
-            store.catch_up();
-            // A new member has no members before the store arrives.
-            Some((store.reader(), last)).filter(|(reader, _)| !reader.members().is_empty())
+            let missing = replay(&mut store, &place)?;
+            Some((store.reader(), missing))
         };
-        let mut generations = states.found().into_iter().rev();
-        let (reader, last) = generations.find_map(|it| catch(|| read(it)).ok().flatten())?;
-        let (revision, applied) = (reader.revision(), reader.applied().0);
-        let missing = match last.filter(|last| *last > applied) {
-            Some(last) => format!("the writes in entries {} to {last} are missing", applied + 1),
-            None => "later writes may be missing".to_owned(),
+        let read_intact = |generation| {
+            let (damaged, engine) =
+                (states.inspect(generation).ok()?, copies.open(generation).ok()?);
+            let losses = Losses::copy(&*damaged, &*engine);
+            let mut store = Store::open(Arc::clone(&engine), options).ok()?;
+            let (flushed, missing) = (store.reader().revision(), replay(&mut store, &place)?);
+            let lost = describe(&losses.delete_keys(store), &losses.revisions, flushed);
+            Some((Store::open(engine, options).ok()?.reader(), missing + &lost))
         };
-        let warning = format!(
-            "the member is damaged, and its store was read alone: {cause}\n\
-             the snapshot has revision {revision} (raft entry {applied}); {missing}\n\
-             if another member has the data, use that one"
-        );
-        Some(Salvaged { reader, warning, _copy: copy })
+        for generation in states.found().into_iter().rev() {
+            let whole = catch(|| read_whole(generation)).ok().flatten();
+            match whole.map_or_else(|| catch(|| read_intact(generation)), |it| Ok(Some(it))) {
+                Ok(Some((reader, missing))) => {
+                    let warning = format!(
+                        "the member is damaged: {cause}\n\
+                         the snapshot has revision {} (raft entry {}); {missing}\n\
+                         if another member has the data, use that one",
+                        reader.revision(),
+                        reader.applied().0
+                    );
+                    return Ok(Salvaged { reader, warning, _copy: copy });
+                }
+                Err(why) if engine_failure(&Damage::Io(why.clone())).is(Kind::NO_SPACE) => {
+                    return Err(no_room(copy.path().parent().unwrap_or(copy.path())));
+                }
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Err(refusal)
     }
+}
+
+/// Applies what remains of the raft log, and describes the entries that are missing. Returns `None`
+/// for the store of a new member, which has no members before the snapshot arrives.
+fn replay(store: &mut Store, member_dir: &Path) -> Option<String> {
+    let from = store.reader().applied().0 + 1;
+    let last = RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE, from, &mut |writes| {
+        apply_remains(store, writes);
+    });
+    store.catch_up();
+    let applied = store.reader().applied().0;
+    let missing = match last.filter(|last| *last > applied) {
+        Some(last) => format!("the writes in entries {} to {last} are missing", applied + 1),
+        None => "later writes may be missing".to_owned(),
+    };
+    (!store.reader().members().is_empty()).then_some(missing)
+}
+
+/// Lists the losses of a store that had the revision `newest`, one on each line.
+fn describe(keys: &[Vec<u8>], revisions: &[(u64, u64)], newest: i64) -> String {
+    let mut text = String::new();
+    for key in keys {
+        write!(text, "\nlost key: {}", key_text(key)).ok();
+    }
+    for (first, last) in revisions {
+        let last = newest.unsigned_abs().min(*last);
+        let effect = "other keys that they changed may be missing, or have an earlier value";
+        write!(text, "\nrevisions {first} to {last} are partly unreadable: {effect}").ok();
+    }
+    text
 }

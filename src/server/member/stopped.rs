@@ -105,7 +105,7 @@ fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMemb
 }
 
 /// Reports that the engine cannot write its temporary files.
-fn no_room(temporary: &Path) -> Report {
+pub(super) fn no_room(temporary: &Path) -> Report {
     let what = format!("{} has too little space to read the store", temporary.display());
     let fix = "free space there, or set TMPDIR to a directory on another file system";
     Kind::NO_SPACE.report(what, fix).because("the storage engine writes temporary files there")

@@ -233,8 +233,8 @@ fn a_lost_end_of_the_log_is_refused_and_the_writes_before_it_can_be_saved() {
         });
         assert!(!serves(&mut server, "zeros"));
         let (output, json) = command(&server, &["snapshot", "save", "saved.db"]);
-        // Put 69 has revision 71. Its commit index may have been written with the next entry.
-        assert!(matches!(json["revision"].as_i64(), Some(70 | 71)), "{json}");
+        // That is the revision of put 69.
+        assert_eq!(json["revision"], 71, "{json}");
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(said.contains(&format!("revision {}", json["revision"])), "{said}");
         assert!(said.contains(if upgrades { "are missing" } else { "may be missing" }), "{said}");
@@ -374,12 +374,16 @@ fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
     // A start would issue another one.
     fs::remove_file(host.data_dir().join("pki/node.crt")).unwrap();
     let damaged = files(&host.data_dir());
-    for command in ["status", "snapshot save saved.db", "recover --confirm home", "run"] {
+    for command in ["status", "recover --confirm home", "run"] {
         let output = host.output(&command.split(' ').chain(["--json"]).collect::<Vec<_>>());
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let expected = if command == "run" { "damaged data" } else { "KAT-E0301" };
         assert!(matches!(output.status.code(), Some(3 | 11)) && said.contains(expected), "{said}");
         assert!(files(&host.data_dir()) == damaged, "{command} has changed a file");
     }
+    let saved = host.output(&["snapshot", "save", "saved.db"]);
+    let said = String::from_utf8_lossy(&saved.stderr);
+    assert!(saved.status.success() && said.contains("lost key: key/5"), "{said}");
+    assert!(files(&host.data_dir()) == damaged, "the salvage has changed a file");
     assert!(host.output(&["config", "print"]).status.success());
 }

@@ -94,7 +94,7 @@ impl<'a> Stored<'a> {
     }
 
     /// Tells whether this is the stub of a row.
-    pub(super) fn stands_for(&self, row: &[u8]) -> bool {
+    pub(in crate::store) fn stands_for(&self, row: &[u8]) -> bool {
         self.stub.is_some_and(|stub| (stub.len as usize, stub.crc) == (row.len(), crc32c(row)))
             && Body::parse(row).is_some_and(|body| Body { value: &[], ..body } == self.body)
     }
@@ -106,7 +106,7 @@ impl Stub {
     }
 }
 
-pub(super) fn is_stub(row: &[u8]) -> bool {
+pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
     row.first() == Some(&STUB)
 }
 
@@ -139,7 +139,7 @@ fn pack(row: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns the row in a value of `values`; `None` if there is none in it.
-pub(super) fn unpack(mut packed: Bytes) -> Option<Bytes> {
+pub(in crate::store) fn unpack(mut packed: Bytes) -> Option<Bytes> {
     let len = packed.try_get_u32().ok()? as usize;
     if len == packed.len() {
         return Some(packed);

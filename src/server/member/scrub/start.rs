@@ -1,8 +1,11 @@
 //! Registers the queries, the status and the metrics of scrubs.
 
+use std::path::{Path, absolute};
 use std::sync::Arc;
 
+use crate::errors::quoted;
 use crate::member::member::Member;
+use crate::member::repair::Repairs;
 use crate::member::status::{Health, Notes};
 use kat_core::replica::{FORK_ADVICE, Replica};
 use kat_proto::ids::LogIndex;
@@ -12,7 +15,7 @@ use kat_upkeep::scrub::{self, Arguments, Finding, FindingKind, Scrubs};
 /// Returns the task that scrubs a member.
 pub(in crate::member) fn start(
     member: &Member,
-    repairer: &Repairer,
+    repairer: &Repairs,
 ) -> impl Future<Output = ()> + Send + use<> {
     let (replica, transport) = (member.replica().clone(), member.peers().clone());
     let scrubs = Arc::new(Scrubs::new(Arc::clone(repairer.host()), replica.clone()));
@@ -23,14 +26,15 @@ pub(in crate::member) fn start(
     transport.queries().register(scrub::DIGEST_QUERY, move |mark: u64| {
         std::future::ready(Ok(for_peers.digest(LogIndex(mark))))
     });
-    member.observer().add(move |notes| describe(&for_status, &replica, notes));
+    let data_dir = absolute(repairer.data_dir()).unwrap_or_else(|_| repairer.data_dir().into());
+    member.observer().add(move |notes| describe(&for_status, &replica, &data_dir, notes));
     member.api().add_gauges(move || for_metrics.gauges());
-    let repairer = repairer.clone();
+    let repairer = Repairer::clone(repairer);
     async move { scrub::run(&scrubs, &repairer, &transport).await }
 }
 
 /// Adds the last scrub and its problems to the status.
-fn describe(scrubs: &Scrubs, replica: &Replica, notes: &mut Notes) {
+fn describe(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, notes: &mut Notes) {
     let (standing, name) = (scrubs.standing(), notes.name());
     notes.fact("scrub", &standing);
     if let Some(line) = standing.line() {
@@ -41,7 +45,14 @@ fn describe(scrubs: &Scrubs, replica: &Replica, notes: &mut Notes) {
         notes.problem(Health::Degraded, text, FORK_ADVICE);
     }
     for Finding { kind, text } in standing.problems() {
-        let fix = if kind.is_damage() {
+        let fix = if kind.is_damage() && replica.reader().voters() == [replica.identity().member] {
+            &format!(
+                "no other voter can repair it: check its disk, and restore a backup \
+                 (docs/backups.md). Without a recent one, stop the member, save its intact keys, \
+                 and restore those: kat-agent snapshot save salvaged.db --data-dir {}",
+                quoted(data_dir)
+            )
+        } else if kind.is_damage() {
             "check its disk; unless a repair begins, replace the member"
         } else if *kind == FindingKind::Disputed {
             "when all members are up, run kat-agent scrub; a disputed store is sent to no \

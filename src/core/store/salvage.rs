@@ -1,0 +1,153 @@
+//! [`Losses`]: copies the intact rows of a damaged store into an empty engine, and names the rest.
+//!
+//! A stub names the key of a damaged value. A small value is in a block of whole rows, which fails
+//! as a unit. Such a block is also read without its checksum, but only for the names of its keys.
+//!
+//! A lost row is first copied without its value, so that the txns in the rest of the raft log find
+//! the revisions that they compare. [`Losses::delete_keys`] then removes it. Its key must not go
+//! back to an earlier value.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use super::apply::Store;
+use super::body::Body;
+use super::rows::stored::{Stored, is_stub, unpack};
+use super::schema::{ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, VALUES, Version};
+use crate::engine::{Batch, Engine, Family, tolerate};
+
+/// A position after all rows. A position is the revision and the place within it, as one number.
+const END: u128 = 1 << 127;
+
+/// The rows that a salvage has not copied.
+#[derive(Debug, Default)]
+pub struct Losses {
+    /// The rows whose key is known.
+    rows: Vec<(Version, Vec<u8>)>,
+    /// The first and the last revision around each unreadable block. Keys that these revisions have
+    /// changed may be unknown.
+    pub revisions: Vec<(u64, u64)>,
+}
+
+impl Losses {
+    /// Copies a store. This panics at damage outside its keys: without its users or its leases, a
+    /// store must not be restored.
+    pub fn copy(from: &dyn Engine, to: &dyn Engine) -> Losses {
+        for family in [LEASES, AUTH, MEMBERS, ALARMS, META] {
+            from.scan(family, &[], None, &mut |key, row| {
+                put(to, family, key, row);
+                Continue(())
+            });
+        }
+        let (mut losses, mut next) = (Losses::default(), 0);
+        while next < END {
+            let scanned = tolerate(|| {
+                from.scan(REVISIONS, &next.to_be_bytes(), None, &mut |key, row| {
+                    losses.copy_row((from, to), key, row);
+                    next = position(key) + 1;
+                    Continue(())
+                });
+            });
+            // A failed write also ends the scan. RocksDB then fails each flush, outside `tolerate`.
+            to.flush();
+            if scanned.is_ok() {
+                break;
+            }
+            let end = next_readable(from, next);
+            losses.copy_block((from, to), next, end);
+            losses.revisions.push(((next >> 64) as u64, ((end - 1) >> 64) as u64));
+            next = end;
+        }
+        losses
+    }
+
+    fn copy_row(&mut self, (from, to): (&dyn Engine, &dyn Engine), key: &[u8], row: &[u8]) {
+        if is_stub(row) {
+            let (_, stub) = Stored::of(key, row);
+            let value = tolerate(|| from.get(VALUES, key)).ok().flatten();
+            let value =
+                value.filter(|it| unpack(it.clone()).is_some_and(|it| stub.stands_for(&it)));
+            let Some(value) = value else { return self.lose(to, key, row) };
+            put(to, VALUES, key, &value);
+        }
+        put(to, REVISIONS, key, row);
+    }
+
+    /// Visits the rows at which a scan fails. Those of other tables can still be read one by one.
+    fn copy_block(&mut self, (from, to): (&dyn Engine, &dyn Engine), start: u128, end: u128) {
+        let mut visit = |key: &[u8], unverified: &[u8]| {
+            match tolerate(|| from.get(REVISIONS, key)) {
+                Ok(Some(row)) => self.copy_row((from, to), key, &row),
+                Err(_) if (start..end).contains(&position(key)) => self.lose(to, key, unverified),
+                Ok(None) | Err(_) => {}
+            }
+            Continue(())
+        };
+        let [start, end] = [start, end].map(u128::to_be_bytes);
+        // The damage may also hide the names.
+        tolerate(|| from.scan_unverified(REVISIONS, &start, &end, &mut visit)).ok();
+        to.flush();
+    }
+
+    fn lose(&mut self, to: &dyn Engine, key: &[u8], row: &[u8]) {
+        let (Some(version), Some(row)) = (Version::parse(key), Stored::parse(row)) else { return };
+        // An unverified row that contradicts its revision does not name a key reliably.
+        if !row.body.key.is_empty() && (version.deleted || row.body.mod_revision == version.main) {
+            put(to, REVISIONS, key, &without_value(&row.body));
+            self.rows.push((version, row.body.key.to_vec()));
+        }
+    }
+
+    /// Removes the lost rows from the engine of a store, which has to be opened again. Returns the
+    /// keys whose newest version was lost: these are deleted.
+    pub fn delete_keys(&self, store: Store) -> Vec<Vec<u8>> {
+        let (shared, mut batch, mut keys) = (store.reader().shared(), Batch::default(), Vec::new());
+        drop(store);
+        let state = shared.state.read();
+        for (version, key) in &self.rows {
+            batch.delete(REVISIONS, &version.key());
+            if state.keyspace.get(key).is_some_and(|index| index.latest() == *version) {
+                let tombstone = without_value(&Body { key, ..Body::default() });
+                batch.put(REVISIONS, &Version { deleted: true, ..*version }.key(), &tombstone);
+                keys.push(key.clone());
+            }
+        }
+        shared.engine.write(batch);
+        keys.sort();
+        keys
+    }
+}
+
+/// Returns a position after `failed` at which a scan can begin, or [`END`].
+fn next_readable(engine: &dyn Engine, mut failed: u128) -> u128 {
+    let is_readable = |at: u128| {
+        let seek = || engine.scan(REVISIONS, &at.to_be_bytes(), None, &mut |_, _| Break(()));
+        at == END || tolerate(seek).is_ok()
+    };
+    // Small steps come first: a large one could pass intact blocks, and end in a damaged one.
+    let (mut step, mut readable) = (1, failed + 1);
+    while !is_readable(readable) {
+        step *= 2;
+        (failed, readable) = (readable, END.min(readable + step));
+    }
+    while failed + 1 < readable {
+        let middle = failed.midpoint(readable);
+        *if is_readable(middle) { &mut readable } else { &mut failed } = middle;
+    }
+    readable
+}
+
+fn position(key: &[u8]) -> u128 {
+    key.first_chunk().map_or(END, |bytes| u128::from_be_bytes(*bytes))
+}
+
+fn without_value(body: &Body<'_>) -> Vec<u8> {
+    let mut row = Vec::new();
+    body.encode_without_value(&mut row);
+    row
+}
+
+fn put(engine: &dyn Engine, family: Family, key: &[u8], row: &[u8]) {
+    let mut batch = Batch::default();
+    batch.put(family, key, row);
+    engine.write(batch);
+}
