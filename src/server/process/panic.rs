@@ -6,8 +6,8 @@
 
 use std::io::Write as _;
 use std::panic;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::thread;
 
 use parking_lot::Mutex;
@@ -18,6 +18,15 @@ use kat_core::engine::{CHECK_MOUNT, Cause, Panic};
 use kat_core::replica::FORK_ADVICE;
 use kat_proto::report::{Kind, REPAIR, Report};
 use kat_upkeep::repair::Reaction;
+
+/// The advice for a leader that lacks committed entries. The history has forked only if another
+/// member has taken one of its entries. A restart before the next election could cause that.
+static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "keep this member stopped, and run kat-agent status. If the others serve writes within a \
+         minute, start it again: it gets the lost entries from them. If they do not, {FORK_ADVICE}"
+    )
+});
 
 /// Returns the kind of report, the event and the advice for the failure of a disk. By the exit code
 /// of the kind, a supervisor restarts the process unless the disk is broken or has lost data.
@@ -49,7 +58,7 @@ fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
             "entries_lost",
             "this data directory is an old copy, or its disk has lost writes",
         ),
-        Cause::LeaderLostEntries => (Kind::DAMAGED, "leader_lost_entries", FORK_ADVICE),
+        Cause::LeaderLostEntries => (Kind::DAMAGED, "leader_lost_entries", &LEADER_ADVICE),
         Cause::NoDescriptor => (
             Kind::IO,
             "no_descriptor",
