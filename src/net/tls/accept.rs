@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{Acceptor, NoServerSessionStorage};
-use rustls::{NamedGroup, ServerConfig};
+use rustls::{NamedGroup, ProtocolVersion, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -89,7 +89,7 @@ impl Tls {
         let trust = verifies.then(|| Trust::open(options.ca_file.as_deref())).transpose()?;
         let tls =
             Tls(Arc::new(Inside { options, pair, revocations: OnceLock::new(), provider, trust }));
-        tls.config(None, false, None)?;
+        tls.config(None, false, &[])?;
         Ok(tls)
     }
 
@@ -99,11 +99,11 @@ impl Tls {
         &self,
         verifier: Option<Arc<Verifier>>,
         h2: bool,
-        group: Option<NamedGroup>,
+        groups: &[NamedGroup],
     ) -> Result<ServerConfig, BadTls> {
         let Inside { options, pair, provider, .. } = &*self.0;
         let mut provider = provider.clone();
-        provider.kx_groups.retain(|known| group.is_none_or(|group| known.name() == group));
+        provider.kx_groups.retain(|known| groups.is_empty() || groups.contains(&known.name()));
         let builder = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&options.versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?;
@@ -122,9 +122,15 @@ impl Tls {
 
     /// The client's first choice among the supported key exchanges. rustls would prefer P-384, for
     /// which Go sends no key share: that costs a round trip, and more CPU.
-    fn group(&self, offered: &[NamedGroup]) -> Option<NamedGroup> {
-        let known = &self.0.provider.kx_groups;
-        offered.iter().copied().find(|group| known.iter().any(|known| known.name() == *group))
+    ///
+    /// The result also has the first choice for TLS 1.2, which has no post-quantum key exchange.
+    fn groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
+        let first = |version| {
+            let usable =
+                self.0.provider.kx_groups.iter().filter(|it| it.usable_for_version(version));
+            offered.iter().copied().find(|group| usable.clone().any(|it| it.name() == *group))
+        };
+        [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2].into_iter().filter_map(first).collect()
     }
 
     /// Tells whether every client needs a certificate.
@@ -187,12 +193,12 @@ impl Tls {
     {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await;
         let mut start = start.map_err(|why| Rejection::of(&why, ""))?;
-        let (name, h2, group) = {
+        let (name, h2, groups) = {
             let hello = start.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
             let mut protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
             protocols.retain(|name| *name != b"http/1.1");
-            (name, !protocols.is_empty(), self.group(hello.named_groups().unwrap_or_default()))
+            (name, !protocols.is_empty(), self.groups(hello.named_groups().unwrap_or_default()))
         };
         let verifier = self.0.trust.as_ref().map(|trust| {
             let allowed = Allowed::of(&self.0.options);
@@ -202,7 +208,7 @@ impl Tls {
             .0
             .pair
             .renew()
-            .and_then(|_| self.config(verifier.clone(), h2, group))
+            .and_then(|_| self.config(verifier.clone(), h2, &groups))
         {
             Ok(config) => Arc::new(config),
             Err(why) => {

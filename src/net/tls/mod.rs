@@ -15,7 +15,8 @@
 //! `facts.rs` reads names and dates from a certificate, for the agent that renews it.
 //! `revocations.rs` enforces the revocations of that agent, on open connections too.
 //!
-//! rustls runs the protocol. Certificates are verified here, by etcd's rules.
+//! rustls runs the protocol, with one more key exchange from `hybrid.rs`. Certificates are verified
+//! here, by etcd's rules.
 //!
 //! - A certificate, key or file is accepted if and only if etcd accepts it. The exceptions are
 //!   in `docs/compatibility.md`.
@@ -37,6 +38,8 @@ mod file;
 mod flags;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+#[cfg(feature = "post-quantum")]
+mod hybrid;
 mod names;
 mod options;
 mod pem;

@@ -144,6 +144,8 @@ impl TlsOptions {
 
     pub(super) fn provider(&self) -> CryptoProvider {
         let mut provider = ring_provider();
+        #[cfg(feature = "post-quantum")]
+        provider.kx_groups.insert(0, &super::hybrid::X25519MlKem768);
         if !self.suites.is_empty() {
             provider.cipher_suites.retain(|suite| {
                 suite.tls13().is_some() || self.suites.iter().any(|name| has_name(suite, name))
@@ -159,9 +161,8 @@ impl TlsOptions {
     }
 }
 
-/// The cryptography of all connections. It has no post-quantum key exchange, which rustls offers
-/// only with aws-lc: that would be a second C library beside ring.
-#[allow(deprecated, reason = "rustls deprecates ring for the lack of that key exchange")]
+/// The cryptography of all connections.
+#[allow(deprecated, reason = "rustls deprecates ring for its lack of what `hybrid.rs` adds")]
 pub(super) fn ring_provider() -> CryptoProvider {
     ring::default_provider()
 }
