@@ -78,13 +78,18 @@ async fn either(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
     }
 }
 
-/// Reads what the operator types, which is nothing if the input ends. After [`run`] a signal no
-/// longer ends the process by default, so this function exits at a signal.
+/// Reads what the operator types, which is nothing if the input ends.
 pub(crate) async fn read_line() -> String {
-    let read = tokio::task::spawn_blocking(crate::confirm::read_line);
+    read(crate::confirm::read_line).await
+}
+
+/// Runs a function that waits for input. After [`run`] a signal no longer ends the process by
+/// default, so this function exits at a signal.
+pub(crate) async fn read<T: Default + Send + 'static>(read: fn() -> T) -> T {
+    let read = tokio::task::spawn_blocking(read);
     let terminated = async { signal(SignalKind::terminate()).ok()?.recv().await };
     tokio::select! {
-        line = read => line.unwrap_or_default(),
+        input = read => input.unwrap_or_default(),
         _ = tokio::signal::ctrl_c() => signal_hook::low_level::exit(INTERRUPTED.into()),
         Some(()) = terminated => signal_hook::low_level::exit(TERMINATED.into()),
     }

@@ -1,6 +1,6 @@
 //! `kat-agent snapshot`: saves a store, lists the backups of a node, and restores one.
 
-use std::io::{IsTerminal as _, stdout};
+use std::io::{self, IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -34,12 +34,17 @@ const EXAMPLES: &str = "Examples:
 const SAVE: &str = "Examples:
   kat-agent snapshot save                  in this node's backup directory
   kat-agent snapshot save home.db
-  kat-agent snapshot save - | gzip > home.db.gz
+  gzip -k home.db                          compress it, once it is saved and verified
   kat-agent snapshot save etcd.db --endpoints 127.0.0.1:2379   of a drop-in or embedded member
 
-In a pod of the chart:
-  kubectl exec kat-0 -- kat-agent snapshot save - > home.db
+From a pod of the chart. Use all three lines: kubectl can cut its output short and exit with 0.
+  until sleep 1 && gzip -t kat.part 2>/dev/null; do echo || break; done |
+    kubectl exec -i kat-0 -- kat-agent snapshot save --transfer >kat.part &&
+    gzip -t kat.part && mv kat.part kat.db.gz
 ";
+
+const MAY_BE_CUT: &str = "warning: kubectl exec can cut this snapshot short and still exit with 0\n\
+                          kat-agent snapshot save --help   shows a command that verifies it";
 
 const LIST: &str = "Example:
   kat-agent snapshot list
@@ -52,7 +57,7 @@ const RESTORE: &str = "Examples:
   kat-agent snapshot restore s3://bucket/prod --key-file archive.key --at 14:02:00
 
 Into a release of the chart that waits for a snapshot:
-  kubectl exec -i kat-0 -- kat-agent snapshot restore - < home.db
+  kubectl exec -i kat-0 -- kat-agent snapshot restore - < kat.db.gz
 
 On a new machine, after an earlier restore or recovery, give the last revision that clients saw:
   kat-agent snapshot restore home.db.gz --above-revision 1000000042 --confirm home
@@ -73,6 +78,9 @@ enum SnapshotCommand {
     Save {
         /// The new file, `-` for standard output; by default a file in the backup directory
         file: Option<PathBuf>,
+        /// For kubectl exec -i: write gzip to standard output, and exit when standard input ends
+        #[arg(long, conflicts_with = "file")]
+        transfer: bool,
         #[command(flatten)]
         endpoints: EndpointArgs,
     },
@@ -119,10 +127,10 @@ struct RestoreArgs {
 /// Runs a command of `kat-agent snapshot`.
 pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
     match &args.command {
-        SnapshotCommand::Save { file, endpoints } => {
+        SnapshotCommand::Save { file, transfer, endpoints } => {
             // The command hashes and writes beside a node, whose clients come first.
             yield_to_others();
-            block_on(save(file.as_deref(), endpoints, global))?
+            block_on(save(file.as_deref(), *transfer, endpoints, global))?
         }
         SnapshotCommand::List => block_on(list(global))?,
         SnapshotCommand::Restore(args) => block_on(restore(args, global))?,
@@ -131,25 +139,31 @@ pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
 
 async fn save(
     file: Option<&Path>,
+    is_transfer: bool,
     endpoints: &EndpointArgs,
     global: &Global,
 ) -> Result<(), Failure> {
+    let is_stdout = is_transfer || file == Some(Path::new("-"));
     let target = match file {
-        None => Target::Backups,
-        Some(file) if file == Path::new("-") => {
-            if stdout().is_terminal() {
-                let fix = "name a file, or send the output to one; run kubectl exec without -t";
-                return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
+        _ if is_stdout && stdout().is_terminal() => {
+            let fix = "name a file, or send the output to one; run kubectl exec without -t";
+            return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
+        }
+        _ if is_transfer => Target::Gzip(Box::new(stdout())),
+        _ if is_stdout => {
+            if environment().contains_key("KUBERNETES_SERVICE_HOST") {
+                print_error(MAY_BE_CUT);
             }
             Target::Stream(Box::new(stdout()))
         }
         Some(file) => Target::File(file.to_owned()),
+        None => Target::Backups,
     };
     let progress = Progress::default();
     // Like --data-dir, this variable names the directory of a stopped member.
     let is_local = !endpoints.has_flags() && environment().contains_key("KAT_DATA_DIR");
     let remote = if is_local { None } else { endpoints.remote(global)? };
-    let other = if remote.is_some() { "as docs/backups.md says; on a node: " } else { "" };
+    let is_remote = remote.is_some();
     let (saved, warning) = if let Some(remote) = remote {
         progress::run(&progress, save_remote(remote, target, progress.clone())).await?
     } else {
@@ -158,6 +172,12 @@ async fn save(
         progress::run(&progress, work).await.map_err(with_endpoints_hint)?
     };
     warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
+    if is_transfer {
+        // Kubernetes drops the output that is still on its way when the command exits.
+        progress::read(|| io::copy(&mut io::stdin(), &mut io::sink()).ok()).await;
+    }
+    let may_be_drop_in = is_remote || warning.is_some();
+    let other = if may_be_drop_in { "as docs/backups.md says; on a node: " } else { "" };
     let Some(Saved { file, bytes, revision }) = saved else { return Ok(()) };
     match global.format() {
         Format::Json => {

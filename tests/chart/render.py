@@ -449,6 +449,26 @@ def a_takeover_changes_neither_the_size_nor_the_network_rules():
 
 
 @check
+def the_chart_looks_up_only_kinds_that_it_installs():
+    for values in [
+        {"networkPolicy": {"enabled": False}},
+        {"auth": {"rbac": {"existingSecret": "own"}, "token": {"privateKey": {"existingSecret": "own"}}}},
+    ]:
+        kinds = " ".join(f"`{it['kind']}`" for it in render(values).values())
+        guard = "{{ if not (has (index . 2) (list %s)) }}{{ fail (index . 2) }}{{ end }}" % kinds
+        text = '{{ define "kat.existing" }}%s{}{{ end }}' % guard
+        template({"etcd": values}, parent({"templates/_cluster.tpl": text}))
+
+
+@check
+def the_notes_have_the_backup_command_of_the_manual():
+    page = (DEPLOY.parent / "docs/kubernetes.md").read_text()
+    command = page.split("\n## Back up and restore\n")[1].split("```sh\n")[1].split("```")[0]
+    notes = helm("install", "kat", CHART, "--dry-run=client").replace(" --namespace default", "")
+    assert " ".join(command.split()) in " ".join(notes.split())
+
+
+@check
 def no_default_budget_blocks_a_drain():
     for size, pdb, expected in [
         (3, {}, {"maxUnavailable": 1}),

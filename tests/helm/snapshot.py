@@ -25,7 +25,8 @@ def type_lines(release: Release, block: str) -> None:
         f'{name}() {{ command {name} --namespace {release.namespace} "$@"; }}'
         for name in ("kubectl", "helm")
     )
-    for line in block.splitlines():
+    # An indented line continues a command.
+    for line in block.replace("\n ", " ").splitlines():
         run("bash", "-c", f"{programs}; cd '{release.scratch}' && {line}")
 
 

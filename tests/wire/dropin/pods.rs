@@ -233,7 +233,7 @@ impl Pods {
         until("the members follow the size", || self.voters(0).filter(|ids| ids.len() == size))
     }
 
-    fn command_in(&self, pod: usize, program: PathBuf) -> Command {
+    pub(super) fn command_in(&self, pod: usize, program: PathBuf) -> Command {
         let (mut command, ip) = (self.sandbox.command(program, &self.folder.path("")), pod + 1);
         command.envs([
             ("KAT_STATEFULSET", "kat".to_owned()),

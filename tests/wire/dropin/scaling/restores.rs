@@ -8,6 +8,21 @@ use super::keys;
 use crate::dropin::pods::Pods;
 use crate::wait::until;
 
+/// Stands in for `kubectl exec` on a slow link: the last byte is lost if the command exits before
+/// that byte arrives. The exit code is always 0.
+const SLOW_LINK: &str = r#"kubectl() {
+    shift 5; rm -f sent exited; exec 3<&0
+    { "$0" "$@" <&3 >sent; touch exited; } &
+    until test -e exited || gzip -t sent 2>/dev/null; do sleep 0.1; done
+    sleep 0.5
+    if test -e exited; then head -c -1 sent; else cat sent; fi
+    wait
+}"#;
+
+/// Stand-ins that hide a broken connection, and a failure of the command.
+const BROKEN_LINK: &str = r#"kubectl() { shift 5; "$0" "$@" </dev/null | head -c -1; }"#;
+const LOST_EXIT_CODE: &str = r#"kubectl() { shift 5; "$0" "$@" || true; }"#;
+
 /// Returns one pod with a key, and a snapshot of it in `saved.db`.
 fn with_a_snapshot() -> Option<Pods> {
     let mut pods = Pods::new()?;
@@ -15,6 +30,7 @@ fn with_a_snapshot() -> Option<Pods> {
     pods.etcdctl(0, "put /a 1");
     let saved = pods.exec(0, "snapshot save -");
     assert!(saved.status.success(), "{saved:?}");
+    assert!(String::from_utf8_lossy(&saved.stderr).contains("kubectl exec can cut"));
     fs::write(pods.folder.path("saved.db"), saved.stdout).unwrap();
     Some(pods)
 }
@@ -49,6 +65,37 @@ fn a_snapshot_is_sent_to_the_first_pod_and_watchers_notice_each_restore() {
         assert_eq!(keys(&pods, 2), ["/a"]);
         assert!(!pods.data_dir(0).join("uploaded.db").exists());
     }
+}
+
+#[test]
+fn the_backup_of_the_manual_crosses_a_slow_link_and_only_a_whole_one_replaces_the_last() {
+    let Some(mut pods) = with_a_snapshot() else { return };
+    let manual = include_str!("../../../../docs/kubernetes.md");
+    let section = manual.split_once("## Back up and restore").unwrap().1;
+    let command = section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
+    let help = String::from_utf8(pods.exec(0, "snapshot save --help").stdout).unwrap();
+    assert!(command.lines().all(|line| help.contains(line)), "{help}");
+    let back_up = |pods: &Pods, kubectl: &str| {
+        let (mut shell, script) =
+            (pods.command_in(0, "sh".into()), format!("{kubectl}\n{command}"));
+        let status = shell.args(["-c", &script, env!("CARGO_BIN_EXE_kat-agent")]).status().unwrap();
+        (status.success(), fs::read(pods.folder.path("kat.db.gz")).unwrap())
+    };
+    let (is_saved, whole) = back_up(&pods, SLOW_LINK);
+    assert!(is_saved);
+    pods.etcdctl(0, "put /b 2");
+    assert_eq!(back_up(&pods, BROKEN_LINK), (false, whole.clone()));
+    fs::rename(pods.folder.path("kat.part"), pods.folder.path("cut.gz")).unwrap();
+    pods.lose_volume(0);
+    assert_eq!(back_up(&pods, LOST_EXIT_CODE), (false, whole));
+
+    pods.variables.push(("KAT_RESTORE", "-".to_owned()));
+    pods.start(0);
+    pods.process(0).wait_for("waits for a snapshot");
+    assert!(upload(&pods, 0, "cut.gz").unwrap_err().contains("KAT-E0401"));
+    upload(&pods, 0, "kat.db.gz").unwrap();
+    pods.await_size(1);
+    assert_eq!(keys(&pods, 0), ["/a"]);
 }
 
 #[test]
