@@ -1,7 +1,15 @@
 //! The advice of the status is safe to follow, OK means that every endpoint serves, and no command
 //! presents a stale view as the cluster's.
 
+#![allow(clippy::print_stdout, reason = "the seed and the advice explain a failed test")]
+
+mod damage;
+mod operator;
+mod rounds;
+
 use std::net::TcpListener;
+use std::path::Path;
+use std::process::Output;
 
 use etcd_client::{CompactionOptions, GetOptions};
 use serde_json::Value;
@@ -33,12 +41,28 @@ fn expect(words: &str, endpoints: &[String], exit: i32, part: &str) -> String {
 
 /// Pastes the commands of a status into a shell that has no variable of etcdctl.
 pub(crate) fn paste(status: &str) {
+    let output = try_paste(status);
+    assert!(output.status.success(), "{status}: {output:?}");
+}
+
+fn try_paste(status: &str) -> Output {
     let commands = status[status.find("(export ").expect(status)..].lines().next().unwrap();
     let folder = Folder::new();
     let mut shell = folder.command("/bin/sh");
     shell.env("PATH", peer("etcdctl").parent().unwrap());
-    let output = shell.args(["-ec", commands]).output().unwrap();
-    assert!(output.status.success(), "{commands}: {output:?}");
+    shell.args(["-ec", commands]).output().unwrap()
+}
+
+/// Restores a snapshot for a member into a new directory, with the flags of the manual.
+fn etcdutl_restore(member: &Server, file: &Path, data_dir: &Path) {
+    let folder = Folder::new();
+    let mut restore = folder.command(peer("etcdutl"));
+    restore.args(["snapshot", "restore", "--bump-revision=1000000000", "--mark-compacted"]);
+    for flag in ["name", "initial-cluster", "initial-advertise-peer-urls"] {
+        restore.arg(format!("--{flag}={}", member.fill(member.setup().value(flag).unwrap())));
+    }
+    let output = restore.arg(file).arg("--data-dir").arg(data_dir).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn keys(member: &Server) -> Vec<(Vec<u8>, i64)> {

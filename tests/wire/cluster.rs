@@ -23,7 +23,7 @@ mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;
 mod scrubbing;
-mod spreading;
+pub(crate) mod spreading;
 mod stale;
 mod stalls;
 mod upgrading;

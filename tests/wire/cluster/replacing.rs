@@ -216,7 +216,7 @@ pub(super) fn mount(member: &mut Server) {
     fs::rename(data(member).with_extension("volume"), data(member)).unwrap();
 }
 
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 

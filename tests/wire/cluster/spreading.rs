@@ -24,7 +24,7 @@ fn stored(member: &Server, key: &str) -> Option<String> {
 }
 
 /// Writes until these members have cut what their logs have now.
-pub(super) fn cut_logs(members: &mut [Server]) {
+pub(crate) fn cut_logs(members: &mut [Server]) {
     // A leader keeps its log for a member that has just answered, and a new one knows of none.
     members.iter_mut().for_each(|member| member.spawn_again_with(&[]));
     members.iter_mut().for_each(|member| drop(member.wait_for(super::READY)));

@@ -1,0 +1,151 @@
+//! Three members on small disks end every incident healthy, by the printed advice alone.
+//!
+//! `KAT_SEED=7` draws another order and other sizes; the timing of the processes is not seeded.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use etcd_client::CompactionOptions;
+use tokio::time::timeout;
+
+use super::operator::Site;
+use super::{etcdutl_restore, run};
+use crate::cluster::spreading::cut_logs;
+use crate::process::Folder;
+use crate::server::connect;
+use crate::simulator::Rng;
+use crate::slow::is_slow;
+use crate::wait::{block_on, until};
+
+const DISK_MIB: u32 = 120;
+/// Values that do not compress fill the disk first, and others the quota.
+const QUOTA: &str = "--quota-backend-bytes=90000000";
+
+#[derive(Clone, Copy, Debug)]
+enum Incident {
+    FullDisks,
+    FullQuota,
+    Restore,
+    Compaction,
+}
+
+#[test]
+fn every_round_ends_healthy_with_all_keys_and_no_unnamed_file() {
+    let seed = std::env::var("KAT_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("KAT_SEED={seed}");
+    let (mut rng, Some(mut site)) = (Rng::new(seed), Site::start(DISK_MIB, &[QUOTA])) else {
+        return;
+    };
+    let all = [Incident::FullDisks, Incident::FullQuota, Incident::Restore, Incident::Compaction];
+    let mut incidents = all.repeat(if is_slow() { 4 } else { 1 });
+    while !incidents.is_empty() {
+        let incident = incidents.swap_remove(rng.place(incidents.len()));
+        println!("{incident:?}");
+        site.write_junk(1 + rng.place(4));
+        match incident {
+            Incident::FullDisks => fill_disks(&mut site, &mut rng),
+            Incident::FullQuota => fill_quota(&site),
+            Incident::Restore => restore(&mut site, incidents.len()),
+            Incident::Compaction => drop(site.shrink()),
+        }
+        abandon_maintenance(&site, &mut rng);
+        site.heal();
+    }
+}
+
+/// Writes until the quorum has exited. Other files take a different part of each disk.
+fn fill_disks(site: &mut Site, rng: &mut Rng) {
+    for disk in &site.disks {
+        disk.fill_up_to(disk.free().saturating_sub(rng.between(16, 40) << 20));
+    }
+    until("a member has filled its disk", || {
+        site.write_junk(DISK_MIB as usize);
+        site.cluster.iter_mut().any(|member| member.has_ended()).then_some(())
+    });
+}
+
+fn fill_quota(site: &Site) {
+    until("the store is at its quota", || {
+        site.call(async |client| {
+            loop {
+                if let Err(why) = client.put("history", vec![7; 1 << 20], None).await {
+                    return if why.to_string().contains("exceeded") { Ok(()) } else { Err(why) };
+                }
+            }
+        })
+    });
+}
+
+/// Restores a snapshot as the manual says, which keeps the old data beside the new.
+fn restore(site: &mut Site, round: usize) {
+    let file = site.folder.path(&format!("{round}.db"));
+    let saved = run(&format!("snapshot save {}", file.display()), &[site.cluster[0].endpoint()]);
+    assert_eq!(saved.0, 0, "{saved:?}");
+    for member in site.cluster.iter_mut() {
+        member.terminate();
+    }
+    for (member, disk) in site.cluster.iter().zip(&site.disks) {
+        // etcdutl allocates 128 MB for an almost empty WAL, which is more than these disks have.
+        let (folder, mut copy) = (Folder::new(), Command::new("cp"));
+        etcdutl_restore(member, &file, &folder.path("restored"));
+        copy.args(["-a", "--sparse=always"]).args([folder.path("restored"), disk.path("data")]);
+        assert!(copy.status().unwrap().success());
+        fs::rename(disk.path("data/member"), disk.path(&format!("data/member-old-{round}")))
+            .and_then(|()| fs::rename(disk.path("data/restored/member"), disk.path("data/member")))
+            .and_then(|()| fs::remove_dir(disk.path("data/restored")))
+            .unwrap();
+    }
+    site.cluster.iter_mut().for_each(|member| member.spawn_again_with(&[]));
+}
+
+/// Begins maintenance on the members that serve, with a client that gives up early.
+fn abandon_maintenance(site: &Site, rng: &mut Rng) {
+    for member in site.cluster.iter() {
+        let (kind, limit) = (rng.place(3), rng.time(Duration::from_millis(20)));
+        block_on(async {
+            let mut client = connect(&member.endpoint()).await;
+            let status = timeout(Duration::from_secs(1), client.status()).await.ok()?.ok()?;
+            let (revision, physical) =
+                (status.header()?.revision(), Some(CompactionOptions::new().with_physical()));
+            let work = async {
+                match kind {
+                    0 => client.compact(revision, physical).await.map(drop)?,
+                    1 => client.snapshot().await?.message().await.map(drop)?,
+                    _ => {}
+                }
+                client.defragment().await
+            };
+            timeout(limit, work).await.ok()?.ok()
+        });
+    }
+}
+
+#[test]
+fn a_member_without_room_for_two_stores_gives_up_its_stale_one() {
+    let Some(mut site) = Site::start(200, &["--snapshot-count=10", "--snapshot-catchup-entries=2"])
+    else {
+        return;
+    };
+    site.write_junk(40);
+    site.check_keys();
+    site.cluster[2].terminate();
+    // The snapshot needs 28 MiB, and the stale store has 42.
+    site.disks[2].fill_up_to(20 << 20);
+    until("half of the keys are deleted", || site.shrink());
+    cut_logs(&mut site.cluster[..2]);
+
+    let mut without = site.cluster[2].setup().clone().variables(&[("KAT_REPAIR", "off")]).spawn();
+    until("the status has advice", || {
+        site.status().1["problems"].to_string().contains("unless KAT_REPAIR is off").then_some(())
+    });
+    without.wait_for("of free space");
+    without.kill();
+    assert!(!without.log().contains("repair_started"));
+
+    site.cluster[2].start_again();
+    assert!(site.cluster[2].log().contains("damaged_store_deleted"));
+    site.check_keys();
+    assert!(site.cluster[2].http_get("/metrics").unwrap().contains("\nkat_repairs_last_day 0"));
+    site.heal();
+}
