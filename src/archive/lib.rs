@@ -11,8 +11,8 @@
 //! (`names.rs`) say all that a reader needs to choose them (`timeline.rs`). So two writers may
 //! overlap, and no request is conditional.
 //!
-//! - All functions block. The caller decides which member writes. Clocks and threads come from a
-//!   [`Host`], and objects from a [`Storage`]: a directory, a bucket, or that of the simulator.
+//! - All functions block. The caller decides which member writes. Clocks, threads and free space
+//!   come from a [`Host`], and objects from a [`Storage`]: a directory, a bucket, or a simulator.
 //! - Revisions give the order. A time selects a revision only if no other stamp contradicts it.
 //! - No reader returns a state for which an object is missing or damaged.
 //! - Nothing here delays the store: the writer reads what `Journal` and the history still have.
@@ -82,6 +82,6 @@ pub use past::{Listed, Open, Past};
 pub use restore::{Restored, files, restore};
 pub use room::Scratch;
 pub use settings::{Credentials, Key, Location, Settings, VARIABLES};
-pub use storage::{Skip, Storage, Upload};
+pub use storage::{Role, Skip, Storage, Upload};
 pub use timeline::{Check, ClockStep, Span, Summary, Timeline};
 pub use writer::{Files, Writer};

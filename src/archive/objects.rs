@@ -19,7 +19,7 @@ use crate::error::{Error, Fault, Result};
 use crate::host::Host;
 use crate::names::{Entry, Kind, Name, REVISION_MAX, number_of};
 use crate::settings::{Key, Location, Settings};
-use crate::storage::Storage;
+use crate::storage::{Role, Storage};
 use crate::timeline::Timeline;
 use kat_core::replica::SystemClock;
 use kat_proto::kat::archive::Object;
@@ -45,7 +45,7 @@ pub struct Archive {
     pub storage: Arc<dyn Storage>,
     pub host: Arc<dyn Host>,
     /// The free bytes that a directory leaves on its disk.
-    pub(crate) reserve: Arc<AtomicU64>,
+    pub reserve: Arc<AtomicU64>,
     /// The bytes of objects that a restore has to read, and has read.
     pub progress: [Arc<AtomicU64>; 2],
     stop: CancellationToken,
@@ -53,10 +53,19 @@ pub struct Archive {
 
 impl Archive {
     /// Prepares the access, and sends no request. All work on the archive ends soon after `stop`.
+    /// A request waits for a slow or failing bucket for minutes, as a restore needs it.
     ///
     /// # Errors
     /// The key or the credentials are missing.
     pub fn open(settings: &Settings, stop: CancellationToken) -> Result<Archive> {
+        Archive::open_as(settings, Role::Reader, stop)
+    }
+
+    /// Prepares the access with the time limits of a role.
+    ///
+    /// # Errors
+    /// The key or the credentials are missing.
+    pub fn open_as(settings: &Settings, role: Role, stop: CancellationToken) -> Result<Archive> {
         Codec::of(&settings.key)?;
         let reserve = Arc::new(AtomicU64::new(0));
         let storage: Arc<dyn Storage> = match &settings.location {
@@ -70,7 +79,7 @@ impl Archive {
             #[cfg(feature = "full")]
             Location::Bucket { name, prefix } => {
                 let (credentials, stop) = (&settings.credentials, stop.clone());
-                Arc::new(crate::bucket::Bucket::new((name, prefix), credentials, stop)?)
+                Arc::new(crate::bucket::Bucket::new((name, prefix), credentials, role, stop)?)
             }
             #[cfg(not(feature = "full"))]
             Location::Bucket { .. } => return Err(crate::codec::absent()),

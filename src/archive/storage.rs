@@ -9,6 +9,15 @@ use crate::names::{Entry, Name};
 
 pub type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
 
+/// The user of a storage, which decides how long a request may fail.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// A restore or a query. One failed request ends all its work, so it waits long.
+    Reader,
+    /// A member's uploads. It reports a failure soon, and tries again in its next turn.
+    Writer,
+}
+
 pub trait Storage: Send + Sync {
     /// Lists the objects that have our names. A storage that lists in pages, in the order of the
     /// names, calls `skip` with the entries of each page but the last. If that returns a text, the

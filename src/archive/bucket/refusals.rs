@@ -13,6 +13,23 @@ const CHECK_PROXY: &str = "check HTTPS_PROXY, HTTP_PROXY, NO_PROXY and the rules
 const CHECK_TLS: &str = "install ca-certificates, or set AWS_CA_BUNDLE to a file with the server's \
                          CA; check the scheme and the host of AWS_ENDPOINT_URL, and the clock";
 
+/// Parts of the error codes with which S3, STS and the credential agents ask for another attempt,
+/// whatever the status is.
+const TRANSIENT: [&str; 12] = [
+    "SlowDown",
+    "Throttl",
+    "TooManyRequests",
+    "RequestLimitExceeded",
+    "BandwidthLimitExceeded",
+    "PriorRequestNotComplete",
+    "OperationAborted",
+    "RequestTimeout",
+    "InternalError",
+    "InternalFailure",
+    "ServiceUnavailable",
+    "IDPCommunicationError",
+];
+
 pub(super) fn of_failure(failure: Failure) -> Error {
     match failure {
         Failure::TimedOut(why) | Failure::Broken(why) => {
@@ -65,8 +82,12 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
         _ if has("QuotaExceeded") || has("StorageFull") || status == 507 => {
             (Fault::Full, "free space in the bucket, or raise its quota")
         }
-        _ if has("SlowDown") || has("RequestTimeout") || has("InternalError") => {
+        // A credential agent answers in JSON or plain text.
+        _ if is_transient(if code.is_empty() { &text } else { code }) => {
             (Fault::Unreachable, "try again later, and check the load of the server")
+        }
+        _ if has("InvalidIdentityToken") => {
+            (Fault::Denied, "check AWS_WEB_IDENTITY_TOKEN_FILE, and the role's identity provider")
         }
         (407, ..) => (Fault::Denied, CHECK_PROXY),
         (401 | 403, ..) => {
@@ -78,11 +99,18 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
     fault.error(reason, fix)
 }
 
-/// Tells whether a refusal lacks the code of S3, like those of a proxy. It may pass.
-pub(super) fn is_foreign(response: &Response<Bytes>) -> bool {
+fn is_transient(code: &str) -> bool {
+    TRANSIENT.iter().any(|part| code.contains(part))
+}
+
+/// Tells whether a refusal may be final or not. A proxy sends one without an error code, and STS
+/// also calls a token invalid while it cannot fetch the keys of the token's issuer.
+pub(super) fn is_doubtful(response: &Response<Bytes>) -> bool {
+    let text = String::from_utf8_lossy(response.body());
     response.status().is_client_error()
         && ![407, 408, 416, 429].contains(&response.status().as_u16())
-        && !response.body().windows(6).any(|it| it == b"<Code>")
+        && (!text.contains("<Code>") || text.contains("<Code>InvalidIdentityToken<"))
+        && !is_transient(&text)
 }
 
 /// Makes a server's text fit for a terminal and a log.

@@ -2,13 +2,18 @@
 //!
 //! All our requests can be repeated. A failure passes through `object_store` as our own error.
 //!
-//! | failure | attempts |
-//! |---|---|
-//! | `SlowDown`, `RequestTimeout`, 408, 429, a 5xx except 501, 505 and 507 | for a minute |
-//! | a timeout | up to three |
-//! | a refused or lost connection | five |
-//! | a 4xx without an error code of S3, as a proxy sends it | five |
-//! | any other refusal | one |
+//! The same rules hold for the bucket and for the servers that hand out credentials:
+//!
+//! | failure | a reader's attempts | a writer's attempts |
+//! |---|---|---|
+//! | throttling, 408, 429, a 5xx except 501, 505 and 507 | for 2 minutes | for a minute |
+//! | a timeout | for 2 minutes | up to three |
+//! | a refused or lost connection, or a refusal that may pass | for 2 minutes | five |
+//! | any other refusal | one | one |
+//!
+//! Until its first success, a reader repeats the third row only for 10 s: a setting may be wrong.
+//! A first attempt ends after 10 s of silence, because its connection may be dead. After that, or
+//! after a slow answer, a request without a body waits for 2 minutes, or 30 s in a writer.
 //!
 //! The pauses between attempts double. An object counts as missing only after `NoSuchKey`, because
 //! a proxy without a route also answers 404.
@@ -28,12 +33,14 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
+use parking_lot::Mutex;
 use url::{Position, Url};
 
 use super::listing::Page;
 use super::refusals;
 use crate::error::{Error, Fault, Result};
 use crate::names::Name;
+use crate::storage::Role;
 use kat_wire::net::outside::{Failure, Outside};
 
 /// The longest time without progress.
@@ -44,9 +51,11 @@ const DRAIN_BYTES_PER_TIMEOUT: usize = 64 << 10;
 const DRAIN_TIMEOUTS: u32 = 6;
 /// The time of a server to join the parts of an upload, as a multiple of the timeout.
 const COMPLETION_TIMEOUTS: u32 = 14;
-/// The time for which a busy server is asked again, as a multiple of the timeout.
-const RETRY_TIMEOUTS: u32 = 6;
-/// The attempts that may time out, and that may lose their connection or be refused by a proxy.
+/// The time for which a slow server may be silent, and for which a failing one is asked again, as
+/// multiples of the timeout.
+const READER_TIMEOUTS: (u32, u32) = (12, 12);
+const WRITER_TIMEOUTS: (u32, u32) = (3, 6);
+/// A writer's attempts that may time out, and that may lose their connection or be refused.
 const TIMED_OUT_MAX: u32 = 3;
 const BROKEN_MAX: u32 = 5;
 
@@ -55,6 +64,9 @@ pub(super) struct Http {
     pub(super) outside: Arc<Outside>,
     /// [`TIMEOUT`], except in tests. All other times derive from it.
     pub(super) timeout: Duration,
+    pub(super) role: Role,
+    /// The duration of the last attempt that succeeded.
+    pub(super) last_success: Arc<Mutex<Option<Duration>>>,
     /// `None` if `object_store` signs the requests, or they need no signature.
     pub(super) signer: Option<Signer>,
 }
@@ -72,6 +84,16 @@ pub(super) struct Signer {
 pub(super) struct Marker(pub(super) String);
 
 impl Http {
+    pub(super) fn new(outside: Outside, role: Role, timeout: Duration) -> Http {
+        Http {
+            outside: Arc::new(outside),
+            timeout,
+            role,
+            last_success: Arc::default(),
+            signer: None,
+        }
+    }
+
     async fn exchange(&self, request: HttpRequest) -> Result<Response<Bytes>> {
         let request = complete(request, self.signer.is_some()).await.map_err(invalid)?;
         let mut response = self.repeat(&request).await?;
@@ -93,15 +115,28 @@ impl Http {
             true => COMPLETION_TIMEOUTS,
             false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUTS),
         };
+        let (slow, retry) = match self.role {
+            Role::Reader => READER_TIMEOUTS,
+            Role::Writer => WRITER_TIMEOUTS,
+        };
         let mut first_failure = None;
         let (mut pause, mut timed_out, mut broken) = (self.timeout / 100, 0, 0);
         loop {
             let signed = self.sign(request.clone()).await?;
-            let sent = self.outside.send(signed, (self.timeout, self.timeout * timeouts));
-            let (error, asked, is_foreign) = match sent.await {
+            let (began, last_success) = (Instant::now(), *self.last_success.lock());
+            let is_slow = timed_out > 0 || last_success > Some(self.timeout);
+            let factor = if is_slow && request.body().is_empty() { slow } else { 1 };
+            let timeout = self.timeout * factor;
+            let sent = self.outside.send(signed, (timeout, timeout * timeouts));
+            let (error, asked, is_doubtful) = match sent.await {
                 Ok(response) => match refusal(request, &response) {
-                    Some(error) => (error, retry_after(&response), refusals::is_foreign(&response)),
-                    None => return Ok(response),
+                    Some(error) => {
+                        (error, retry_after(&response), refusals::is_doubtful(&response))
+                    }
+                    None => {
+                        *self.last_success.lock() = Some(began.elapsed());
+                        return Ok(response);
+                    }
                 },
                 Err(failure) => {
                     // A long wait uses up more attempts, so that the caller learns of it soon.
@@ -111,11 +146,16 @@ impl Http {
                     (refusals::of_failure(failure), None, false)
                 }
             };
-            broken += u32::from(is_foreign);
+            broken += u32::from(is_doubtful);
             let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
-            let left = (self.timeout * RETRY_TIMEOUTS).saturating_sub(spent);
-            let has_attempts = timed_out < TIMED_OUT_MAX && broken < BROKEN_MAX;
-            let may_pass = error.fault == Fault::Unreachable || is_foreign;
+            let left = (self.timeout * retry).saturating_sub(spent);
+            let has_attempts = match self.role {
+                Role::Reader => {
+                    broken < BROKEN_MAX || last_success.is_some() || spent < self.timeout
+                }
+                Role::Writer => broken < BROKEN_MAX && timed_out < TIMED_OUT_MAX,
+            };
+            let may_pass = error.fault == Fault::Unreachable || is_doubtful;
             if !may_pass || left.is_zero() || !has_attempts {
                 return Err(error);
             }

@@ -25,7 +25,7 @@ use crate::credentials::{builder, local_services, variable};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
-use crate::storage::{Skip, Storage, Upload};
+use crate::storage::{Role, Skip, Storage, Upload};
 use kat_wire::net::outside::Outside;
 use kat_wire::net::proxy::Proxies;
 
@@ -49,12 +49,13 @@ impl Bucket {
     pub(crate) fn new(
         (name, prefix): (&str, &str),
         credentials: &Credentials,
+        role: Role,
         stop: CancellationToken,
     ) -> Result<Bucket> {
         let builder = builder(credentials)?;
         let proxies = Proxies::new(variable, &local_services(&builder));
         let outside = Outside::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
-        let http = Http { outside: Arc::new(outside), timeout: TIMEOUT, signer: None };
+        let http = Http::new(outside, role, TIMEOUT);
         Bucket::over(http, builder, (name, prefix), stop)
     }
 

@@ -3,36 +3,50 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
-use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Variable};
 use tokio_util::sync::CancellationToken;
 
 use super::Bucket;
 use super::requests::Http;
 use crate::error::{Fault, Result};
 use crate::names::{Entry, Name};
-use crate::storage::Storage as _;
+use crate::storage::{Role, Storage as _};
 use kat_wire::net::outside::Outside;
 use kat_wire::net::proxy::Proxies;
 
 const TIMELINE: &str = "0001-0000000000000ca7-00000000";
+/// The timeout of the tests that outlast it. A reader waits twelve times as long.
+const SHORT: Duration = Duration::from_millis(500);
 
 /// The parameters and the headers of a request.
 type Fields = BTreeMap<String, String>;
 
-fn bucket_at(address: &str, timeout: Duration) -> Bucket {
+fn open(builder: AmazonS3Builder, role: Role, timeout: Duration) -> Bucket {
+    let http = Http::new(Outside::new(None, Proxies::new(|_| None, &[])), role, timeout);
+    Bucket::over(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
+}
+
+fn bucket_at(address: &str, role: Role, timeout: Duration) -> Bucket {
     let builder = AmazonS3Builder::new().with_endpoint(format!("http://{address}"));
-    let builder = builder.with_access_key_id("id").with_secret_access_key("secret");
-    let outside = Arc::new(Outside::new(None, Proxies::new(|_| None, &[])));
-    Bucket::over(
-        Http { outside, timeout, signer: None },
-        builder,
-        ("b", "p"),
-        CancellationToken::new(),
-    )
-    .unwrap()
+    open(builder.with_access_key_id("id").with_secret_access_key("secret"), role, timeout)
+}
+
+/// Lists a bucket as a reader, with the credentials of a server that gives these answers first.
+fn list_with_credentials(mut answers: Vec<String>, delay: Duration) -> Result<bool> {
+    let credentials = r#"{"AccessKeyId": "id", "SecretAccessKey": "secret", "Token": "token",
+        "Expiration": "2100-01-01T00:00:00Z"}"#;
+    let agent = serve_slowly(delay, move |_| {
+        answers.pop().unwrap_or_else(|| response("200 OK", credentials))
+    });
+    let token = tempfile::NamedTempFile::new().unwrap();
+    let builder = AmazonS3Builder::new()
+        .with_endpoint(format!("http://{}", serve(|_| page(&[], ""))))
+        .with_metadata_endpoint(format!("http://{agent}"))
+        .with_config(Variable::ContainerCredentialsFullUri, format!("http://{agent}"))
+        .with_config(Variable::ContainerAuthorizationTokenFile, token.path().to_str().unwrap());
+    open(builder, Role::Reader, SHORT).has_objects()
 }
 
 fn serve(mut answer: impl FnMut(&Fields) -> String + Send + 'static) -> String {
@@ -55,8 +69,19 @@ fn serve(mut answer: impl FnMut(&Fields) -> String + Send + 'static) -> String {
     address
 }
 
+/// Serves with a latency.
+fn serve_slowly(
+    latency: Duration,
+    mut answer: impl FnMut(&Fields) -> String + Send + 'static,
+) -> String {
+    serve(move |fields| {
+        std::thread::park_timeout(latency);
+        answer(fields)
+    })
+}
+
 fn bucket(answer: impl FnMut(&Fields) -> String + Send + 'static) -> Bucket {
-    bucket_at(&serve(answer), Duration::from_secs(2))
+    bucket_at(&serve(answer), Role::Writer, Duration::from_secs(2))
 }
 
 /// `status` may be followed by headers.
@@ -212,9 +237,50 @@ fn a_busy_server_is_asked_again_for_a_limited_time() {
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let [silent, closed] = [silent.local_addr(), closed.local_addr()].map(|it| it.unwrap());
     for address in [serve(|_| response("502 Down", "")), silent.to_string(), closed.to_string()] {
-        let error = bucket_at(&address, Duration::from_millis(30)).has_objects().unwrap_err();
-        assert_eq!(error.fault, Fault::Unreachable, "{error}");
+        for role in [Role::Reader, Role::Writer] {
+            let bucket = bucket_at(&address, role, Duration::from_millis(30));
+            let error = bucket.has_objects().unwrap_err();
+            assert_eq!(error.fault, Fault::Unreachable, "{error}");
+        }
     }
+}
+
+#[test]
+fn a_reader_waits_for_slow_listings_objects_and_credentials() {
+    let delay = SHORT * 6 / 5;
+    let slow = serve_slowly(delay, |fields| match fields.contains_key("range") {
+        true => response("206 Part\r\ncontent-range: bytes 0-1/2", "ab"),
+        false => page(&[format!("p/{}", entry(1).name)], ""),
+    });
+    let bucket = || bucket_at(&slow, Role::Reader, SHORT);
+    assert_eq!(bucket().list(&mut |_| None), Ok(vec![entry(1)]));
+    assert_eq!(bucket().read_all(&[&entry(1)]).unwrap(), ["ab"]);
+    assert_eq!(list_with_credentials(Vec::new(), delay), Ok(false));
+}
+
+#[test]
+fn a_reader_repeats_the_transient_errors_of_a_credential_server() {
+    let codes = ["Throttling", "RequestThrottled", "IDPCommunicationError", "InvalidIdentityToken"];
+    let mut answers = codes.map(|code| vec![refusal("400 Bad", code)]).to_vec();
+    answers.push(vec![response("400 Bad", r#"{"__type": "ThrottlingException"}"#); 8]);
+    for answers in answers {
+        assert_eq!(
+            list_with_credentials(answers.clone(), Duration::ZERO),
+            Ok(false),
+            "{answers:?}"
+        );
+    }
+    let denied = list_with_credentials(vec![refusal("403 No", "AccessDenied")], Duration::ZERO);
+    assert_eq!(denied.unwrap_err().fault, Fault::Denied);
+}
+
+#[test]
+fn a_reader_outlasts_the_restart_of_a_server_that_has_answered() {
+    let mut answers = vec![page(&[], "")];
+    answers.extend([String::new(), response("404 No", "no route")].into_iter().cycle().take(9));
+    answers.push(page(&[], ""));
+    let bucket = bucket_at(&serve(move |_| answers.pop().unwrap()), Role::Reader, SHORT);
+    assert_eq!([bucket.has_objects(), bucket.has_objects()], [Ok(false), Ok(false)]);
 }
 
 #[test]

@@ -12,7 +12,9 @@ use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 use super::standing::Standing;
-use kat_archive::{Archive, Check, Error, Fault, Files, Location, Settings, Timeline, Writer};
+use kat_archive::{
+    Archive, Check, Error, Fault, Files, Location, Role, Settings, Timeline, Writer,
+};
 use kat_core::replica::{Clock as _, Replica, SystemClock};
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
@@ -325,7 +327,7 @@ impl Archiver {
     fn survey(&self, mut slot: Slot, relist: bool) -> Option<Slot> {
         let settings = self.settings.as_ref()?;
         let open = || {
-            let archive = Archive::open(settings, self.stop.clone())?;
+            let archive = Archive::open_as(settings, Role::Writer, self.stop.clone())?;
             Ok(Writer::new(
                 archive,
                 self.replica.clone(),

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::{Kind, Report, quoted};
-use kat_archive::{Archive, Fault, Key, Settings};
+use kat_archive::{Archive, Fault, Key, Role, Settings};
 use kat_core::tasks::spawn_blocking;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -32,7 +32,8 @@ pub async fn old_archive(
     };
     let (url, stop) = (settings.location.to_string(), CancellationToken::new());
     let (_guard, key) = (stop.clone().drop_guard(), settings.key.clone());
-    let list = spawn_blocking(move || Archive::open(&settings, stop)?.has_objects());
+    let list =
+        spawn_blocking(move || Archive::open_as(&settings, Role::Writer, stop)?.has_objects());
     let why = match timeout(ANSWER_WITHIN, list).await {
         Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive { url, key })),
         Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {

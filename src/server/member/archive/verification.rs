@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::archiver::Archiver;
 use super::queries::FLUSH_WITHIN;
 use kat_archive::verify::{self, Expected, Verified};
-use kat_archive::{Archive, Error, Fault, Reach, Settings, now_millis};
+use kat_archive::{Archive, Error, Fault, Reach, Role, Settings, now_millis};
 
 pub const VERIFY: &str = "archive.verify";
 
@@ -104,7 +104,7 @@ impl Archiver {
     async fn check_access(&self, settings: Settings) -> Result<(), Error> {
         let own = self.of_writer().summary.map(|it| it.timeline);
         self.read(move |stop| {
-            let archive = Archive::open(&settings, stop)?;
+            let archive = Archive::open_as(&settings, Role::Writer, stop)?;
             let all = archive.list(Reach::Revision(i64::MAX))?;
             let own = all.iter().rfind(|it| own.as_ref().is_none_or(|own| *it.name == **own));
             own.map_or(Ok(()), |own| archive.check_access(own))
