@@ -73,9 +73,11 @@ impl Codec {
         };
         let Some((_, recipient, _)) = self.0.first() else { return compress(sink) };
         let encryptor = Encryptor::with_recipients(iter::once(&**recipient));
+        // `age` turns a failure to write its header into text, which would hide a full disk.
+        let sink = io::BufWriter::new(sink);
         let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(sink)?;
         compress(&mut encrypted)?;
-        encrypted.finish().map(drop)
+        encrypted.finish()?.flush()
     }
 
     /// Returns the content of an object. It is authentic only once it is read to its end.

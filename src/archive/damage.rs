@@ -46,6 +46,30 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
     Ok(first)
 }
 
+/// Reads a complete base to its end. Marks it in memory if it is damaged, and returns that error.
+fn read_base(archive: &Archive, timeline: &mut Timeline, base: &Entry) -> Result<Option<Error>> {
+    let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
+    let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
+    take(timeline, read)
+}
+
+/// Tells whether a complete base can be read. If not, the base is no longer intact.
+pub(crate) fn verify_base(
+    archive: &Archive,
+    timeline: &mut Timeline,
+    base: &Entry,
+) -> Result<bool> {
+    let known = timeline.marks.clone();
+    if read_base(archive, timeline, base)?.is_none() {
+        return Ok(true);
+    }
+    // The damage may be in its state.
+    timeline.marks.insert(base.name.damage());
+    // The disk may have no room for the marks.
+    record(archive, &known, timeline).ok();
+    Ok(false)
+}
+
 /// Reads all objects that a state needs. Puts what it finds in the place of the marks in memory,
 /// and returns the first failure.
 pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
@@ -53,9 +77,7 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
     let is_there = |mark: &Name| known.find(&Name { is_damage: false, ..mark.clone() }).is_some();
     timeline.marks.retain(|mark| !mark.is_damage || !is_there(mark));
     for base in known.bases() {
-        let state = known.find(&base.name.with(Kind::State)).expect("the base is complete");
-        let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
-        first = first.or(take(timeline, read)?);
+        first = first.or(read_base(archive, timeline, base)?);
     }
     let files = known.all(Kind::Files).next_back();
     let mut others: Vec<_> = known.all(Kind::Changes).chain(files).collect();

@@ -38,10 +38,6 @@ impl Entries {
         self.kept + self.later.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     pub(crate) fn first(&self) -> Option<&Entry> {
         self.iter().next()
     }

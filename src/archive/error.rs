@@ -86,6 +86,11 @@ impl Error {
         Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }
 
+    /// Tells whether an object did not fit.
+    pub(crate) fn is_overflow(&self) -> bool {
+        self.fault == Fault::Full && !self.is_postponed
+    }
+
     pub(crate) fn interrupted() -> Error {
         Fault::Interrupted.error("the work on the archive was interrupted", "try again")
     }

@@ -1,12 +1,15 @@
-//! [`Host`]: the clocks and the threads of the archive, which the simulator replaces; and [`Job`],
-//! work on such a thread.
+//! [`Host`]: the clocks, the threads and the disk space of the archive, which the simulator
+//! replaces; and [`Job`], work on such a thread.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use kat_core::engine::Space;
 use kat_core::replica::{Clock, SystemClock};
 
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -14,6 +17,15 @@ pub type Work = Box<dyn FnOnce() + Send>;
 pub trait Host: Clock {
     /// Runs work beside the caller, or to its end.
     fn spawn(&self, name: &str, work: Work) -> io::Result<Option<JoinHandle<()>>>;
+
+    /// Measures the disk of a data directory, if the archive is on it, or will be once it exists.
+    fn shared_disk(&self, data_dir: &Path, archive: &Path) -> Option<Space> {
+        let device = |path: &Path| {
+            let path = std::path::absolute(path).ok()?;
+            path.ancestors().find_map(|at| Some(at.metadata().ok()?.dev()))
+        };
+        Space::at(data_dir).ok().filter(|_| device(data_dir) == device(archive))
+    }
 }
 
 impl Host for SystemClock {

@@ -1,12 +1,11 @@
 //! Files that leave room for the store on its disk, and [`Scratch`], the place for temporary ones.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Fault, Result};
-use kat_core::engine::Space;
+use kat_core::engine::{Space, free_bytes};
 use kat_proto::units::size;
 
 /// A file looks at the free space once for so many bytes.
@@ -27,31 +26,24 @@ pub(crate) struct Guarded {
     unchecked: u64,
 }
 
+/// Returns the free bytes that the archive leaves to a store on a disk of `total` bytes.
+pub(crate) fn reserve(total: u64, store_bytes: u64) -> u64 {
+    // RocksDB may write the whole store once more.
+    (2 * store_bytes).max(1 << 30).min(total / 3)
+}
+
 impl Scratch {
     /// The place in the data directory of a store of this size.
     pub fn beside_store(data_dir: &Path, store_bytes: i64) -> Scratch {
-        // RocksDB may write the whole store once more.
-        let wanted = (2 * store_bytes.unsigned_abs()).max(1 << 30);
         let total = Space::at(data_dir).map_or(0, |space| space.total);
-        Scratch { directory: data_dir.to_owned(), reserve: wanted.min(total / 3) }
-    }
-
-    /// The free bytes, if the file system reports them.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        Space::at(&self.directory).ok().map(|space| space.free)
+        Scratch {
+            directory: data_dir.to_owned(),
+            reserve: reserve(total, store_bytes.unsigned_abs()),
+        }
     }
 
     pub fn has_room(&self, bytes: u64) -> bool {
-        self.free_bytes().is_none_or(|free| free >= self.reserve.saturating_add(bytes))
-    }
-
-    /// Tells whether a path is on the same disk, or will be when it is created.
-    pub(crate) fn shares_disk(&self, path: &Path) -> bool {
-        let device = |path: &Path| {
-            let path = std::path::absolute(path).ok()?;
-            path.ancestors().find_map(|at| Some(fs::metadata(at).ok()?.dev()))
-        };
-        device(&self.directory) == device(path)
+        free_bytes(&self.directory) >= self.reserve.saturating_add(bytes)
     }
 
     pub(crate) fn file(&self) -> Result<BufWriter<Guarded>> {

@@ -6,6 +6,7 @@
 //!
 //! A base is due every 6 hours if the store has changed, or after changes of twice the store's
 //! size. A base also ends a gap, and replaces one that is damaged or has failed its verification.
+//! On a crowded disk, `shortage.rs` demands one earlier.
 
 use std::time::Duration;
 

@@ -1,26 +1,51 @@
-//! [`Shortage`]: deletes from an archive on the disk of the store, while that is short of space.
+//! [`Shortage`]: keeps an archive on the store's disk up to date while that disk is short of space.
 //!
-//! The oldest bases go first. The last one goes only if the store itself is about to fail.
+//! The archive leaves a reserve to the store. It may borrow half of that reserve if it can repay
+//! the loan: a new base takes the place of all older objects. Otherwise it pauses, and reports the
+//! space that it needs. It deletes in this order:
+//!
+//! 1. the oldest base and its changes, after the next base has been read back;
+//! 2. the newest changes, if a new base fits only without them;
+//! 3. the last base, only if the store itself is about to fail.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::error::{Fault, Result};
+use crate::error::{Error, Fault, Result};
+use crate::names::{Entry, Kind, Name};
 use crate::objects::Archive;
-use crate::retention;
-use crate::room::Scratch;
 use crate::settings::Location;
 use crate::timeline::Timeline;
+use crate::{damage, retention, room};
 use kat_proto::units::size;
 
 /// A shortage that is not severe deletes nothing before this time.
 const SHORT_FOR: Duration = Duration::from_secs(30);
-/// To delete a smaller archive would not help the store.
+/// To delete a smaller archive would not help the store, unless the reserve is small too.
 const WORTH_DELETING_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct Shortage {
     since: Option<Duration>,
+    /// The space that the archive needs for its next base, if it cannot make that room itself.
+    lack: Option<Error>,
+    /// Whether the archive shares the disk, and can make room for a base now.
+    pub(crate) has_room_for_base: bool,
+    /// Whether a new base should begin now, to replace older objects.
+    pub(crate) wants_base: bool,
+}
+
+/// The state of the writer that decides what the archive may delete.
+#[derive(Clone, Copy)]
+pub(crate) struct Activity {
+    /// The store's estimate of its own size on disk.
+    pub(crate) store_bytes: u64,
+    pub(crate) is_writing_base: bool,
+    /// Whether the last base failed for lack of space.
+    pub(crate) base_overflowed: bool,
+    /// Whether a listing runs. It would take deleted changes for lost ones.
+    pub(crate) is_listing: bool,
 }
 
 impl Shortage {
@@ -29,32 +54,101 @@ impl Shortage {
         &mut self,
         archive: &Archive,
         own: &mut Timeline,
-        disk: &Scratch,
+        data_dir: &Path,
+        Activity { store_bytes, is_writing_base, base_overflowed, is_listing }: Activity,
     ) -> Result<()> {
         let Location::Directory(path) = &archive.settings.location else { return Ok(()) };
-        let reserve = if disk.shares_disk(path) { disk.reserve } else { 0 };
-        archive.reserve.store(reserve, Ordering::Relaxed);
-        let (free, now) = (|| disk.free_bytes().unwrap_or(u64::MAX), archive.host.now());
-        if free() >= reserve {
-            self.since = None;
-            return Ok(());
+        let space = || archive.host.shared_disk(data_dir, path);
+        let free = || space().map_or(u64::MAX, |space| space.free);
+        let reserve = space().map_or(0, |space| room::reserve(space.total, store_bytes));
+        // A base is at most a little larger than the store.
+        let (floor, base_max, now) =
+            (reserve / 2, store_bytes + store_bytes / 16, archive.host.now());
+        let target = reserve.max(floor + base_max);
+        self.since = (free() < target).then(|| self.since.unwrap_or(now));
+        let lasts = self.since.is_some_and(|since| now > since + SHORT_FOR);
+        let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
+            && bytes(own) >= WORTH_DELETING_BYTES.min(reserve / 16);
+        while may_delete && free() < target {
+            let Some(second) = intact_bases(own).nth(1).cloned() else { break };
+            if free() < reserve / 4 || damage::verify_base(archive, own, &second)? {
+                delete(archive, own, &retention::before(own, &second))?;
+            }
         }
-        let lasts = now > *self.since.get_or_insert(now) + SHORT_FOR;
-        while free() < if lasts { reserve } else { reserve / 2 } {
+        // A base that is being written fails first, and frees its own space.
+        if may_delete && free() < reserve / 4 && !is_writing_base {
             let all = own.entries.iter().map(|it| &it.name).chain(&own.marks);
-            let names = match own.bases().filter(|base| own.is_intact(base)).nth(1) {
-                _ if own.summary().bytes < WORTH_DELETING_BYTES => break,
-                Some(second) => retention::before(own, second),
-                None if free() < reserve / 4 => all.cloned().collect(),
-                None => break,
-            };
-            let (event, objects) = ("archive_gave_way", names.len());
-            tracing::warn!(event, objects, "the disk is short of space: deleting from the archive");
-            archive.storage.delete(&names)?;
-            own.remove(&names);
+            delete(archive, own, &all.cloned().collect::<Vec<_>>())?;
         }
-        let what = format!("the archive pauses: its disk keeps {} for the store", size(reserve));
-        let fix = "free space there, or move the archive to another disk or a bucket";
-        if free() >= reserve { Ok(()) } else { Err(Fault::Full.error(what, fix)) }
+        let last = intact_bases(own).next_back().or(own.bases().next_back()).cloned();
+        let (last_bytes, total) = (last.as_ref().map_or(0, |it| it.bytes), bytes(own));
+        // A new base must fit beside the last one, and leave the reserve once it is alone.
+        let room = free().saturating_add(total);
+        let missing = |base: u64| (base + reserve.max(floor + last_bytes)).saturating_sub(room);
+        // The store may compress well, so the last base is the estimate until an attempt fails.
+        let base = if base_overflowed { base_max } else { base_max.min(last_bytes) };
+        let is_crowded = free() < reserve + base_max
+            && total >= base + reserve / 4
+            && intact_bases(own).nth(1).is_none();
+        self.wants_base = !is_writing_base && (is_crowded || base_overflowed);
+        if self.wants_base
+            && may_delete
+            && !is_listing
+            && free() < floor + base
+            && missing(base_max) == 0
+        {
+            let wanted = (reserve + base_max).saturating_sub(free());
+            delete(archive, own, &newest(own, last.as_ref(), wanted))?;
+        }
+        let may_borrow = is_writing_base || missing(base) == 0;
+        archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);
+        self.lack = (!may_borrow).then(|| lack(reserve, missing(base_max)));
+        self.has_room_for_base = reserve > 0 && !is_writing_base && may_borrow;
+        self.lack.clone().filter(|_| free() < reserve).map_or(Ok(()), Err)
     }
+
+    /// Replaces a failure for lack of space with one that names the amount.
+    pub(crate) fn explain(&self, why: &Error) -> Error {
+        self.lack.as_ref().filter(|_| why.is_overflow()).unwrap_or(why).clone()
+    }
+}
+
+fn intact_bases(own: &Timeline) -> impl DoubleEndedIterator<Item = &Entry> {
+    own.bases().filter(|base| own.is_intact(base))
+}
+
+fn bytes(own: &Timeline) -> u64 {
+    own.entries.iter().fold(0, |sum, entry| sum.saturating_add(entry.bytes))
+}
+
+/// Returns the newest changes and unusable bases that add up to `wanted` bytes. The newest come
+/// first, so an interrupted deletion leaves no hole.
+fn newest(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
+    let is_kept = |it: &Entry| kept.is_some_and(|base| it.name.with(Kind::Base) == base.name);
+    let spare = own.entries.iter().rev().filter(|it| it.name.kind <= Kind::Changes && !is_kept(it));
+    let needed = |it: &Entry| {
+        let left = wanted;
+        wanted = left.saturating_sub(it.bytes);
+        (left > 0).then(|| it.name.clone())
+    };
+    spare.map_while(needed).collect()
+}
+
+fn delete(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {
+    let (event, objects) = ("archive_gave_way", names.len());
+    tracing::warn!(event, objects, "the disk is short of space: deleting from the archive");
+    archive.storage.delete(names)?;
+    own.remove(names);
+    Ok(())
+}
+
+fn lack(reserve: u64, missing: u64) -> Error {
+    // `size` rounds down by up to a tenth.
+    let (reserve, missing) = (size(reserve), size(missing + missing / 8));
+    let what = format!("the archive pauses: its disk keeps {reserve} for the store");
+    let fix = format!(
+        "free {missing} on that disk, for example by deleting old timelines; or move the archive \
+         to another disk or a bucket"
+    );
+    Fault::Full.error(what, fix)
 }

@@ -20,7 +20,7 @@ use crate::objects::{Archive, OBJECT_BYTES_MAX, OBJECT_FIELDS_MAX};
 use crate::past::all_keys;
 use crate::room::Scratch;
 use crate::schedule::Schedule;
-use crate::shortage::Shortage;
+use crate::shortage::{Activity, Shortage};
 use crate::survey::Survey;
 use crate::timeline::{Summary, Timeline};
 use kat_core::replica::Replica;
@@ -231,27 +231,51 @@ impl Writer {
         let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
         self.want_from(next);
         match (uploaded.as_ref().err().or(self.schedule.failure()), &self.listed) {
-            (Some(why), _) | (_, Some(Err(why))) => Err(why.clone()),
+            (Some(why), _) | (_, Some(Err(why))) => Err(self.shortage.explain(why)),
             _ if is_current => Ok(()),
             _ => Err(no_quorum()),
         }
     }
 
-    fn upload(&mut self, is_current: bool) -> Result<()> {
-        let (scratch, own) = (self.scratch(), self.timeline.as_mut().expect("a turn has one"));
-        let (had_some, room) =
-            (!own.entries.is_empty(), self.shortage.give_way(&self.archive, own, &scratch));
-        if had_some && own.entries.is_empty() {
+    fn make_room(&mut self) -> Result<()> {
+        let activity = Activity {
+            store_bytes: self.replica.reader().stored_bytes(),
+            is_writing_base: self.base.is_some(),
+            base_overflowed: self.schedule.failure().is_some_and(Error::is_overflow),
+            is_listing: self.survey.is_some(),
+        };
+        let own = self.timeline.as_mut().expect("a turn has a timeline");
+        let tip = own.tip().cloned();
+        let room = self.shortage.give_way(&self.archive, own, &self.data_dir, activity);
+        if own.tip() != tip.as_ref() {
             self.restart();
         }
-        room?;
+        room.map(|()| self.schedule.is_demanded |= self.shortage.wants_base)
+    }
+
+    fn upload(&mut self, is_current: bool) -> Result<()> {
+        self.make_room()?;
         for mark in self.marks.difference(&self.own().marks).cloned().collect::<Vec<_>>() {
             let lineage = (mark.kind == Kind::Origin).then(|| lineage::of(&self.replica, 1));
             let entry = self.archive.write(mark, Object { lineage, ..Object::default() })?;
             self.add(entry);
         }
         self.marks.retain(|mark| !mark.is_damage);
-        self.upload_changes(is_current)?;
+        let reached = self.revision;
+        match self.upload_changes(is_current) {
+            // The next changes exceed the room that was just made, so a base takes their place.
+            Err(why)
+                if why.is_overflow()
+                    && self.shortage.has_room_for_base
+                    && self.revision == reached =>
+            {
+                let (event, after) = ("archive_gap", reached);
+                tracing::warn!(event, after, "the archive has a gap: {why}");
+                self.replica.journal().forget_through(self.replica.reader().revision(), 0);
+                self.restart();
+            }
+            uploaded => uploaded?,
+        }
         // The base of a member that lags would date an old revision with the present time.
         if is_current || !self.own().is_whole() {
             self.maybe_begin_base()?;
@@ -411,7 +435,8 @@ impl Writer {
         if self.base.is_some() || !self.schedule.begins(own, host, store_bytes) {
             return Ok(());
         }
-        let may_postpone = !self.schedule.was_postponed();
+        // A base on the store's disk stops before the disk is full, and may be what frees space.
+        let may_postpone = !self.schedule.was_postponed() && !self.shortage.has_room_for_base;
         let (base, cut) = Base::begin(&self.archive, &self.replica, own, may_postpone)?;
         self.base = Some(base);
         if self.revision.is_none() {

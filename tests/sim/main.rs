@@ -278,6 +278,18 @@ fn the_archive_restores_all_that_its_status_offers() {
 }
 
 #[test]
+fn an_archive_on_a_small_disk_returns_to_the_present_or_names_its_need() {
+    let Range { start, end } = chosen_seeds();
+    let seeds = (end - start).div_ceil(2 * ARCHIVE_SHARE).min(ARCHIVE_SEEDS_MAX);
+    let all =
+        on_all_cores(start..start + seeds, |seed| catch(seed, || archive::run_on_small_disk(seed)));
+    println!("{seeds} seeds: {:?}", all.repairs);
+    let events =
+        ["bases replaced", "changes trimmed", "bases damaged", "advice followed", "emptied"];
+    assert!(events.iter().all(|it| all.repairs.get(*it) >= Some(&(seeds / 10))), "{all:?}");
+}
+
+#[test]
 fn the_check_of_stalls_fails_without_the_watchdog() {
     let failure = (1..10).find_map(|seed| try_seed(seed, Scenario::StallsWithoutWatchdog).err());
     assert!(failure.is_some_and(|why| why.contains("has granted and renewed no lease")));

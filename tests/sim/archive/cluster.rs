@@ -170,6 +170,15 @@ impl Cluster {
         self.propose(Request::Put(pb::PutRequest { key, value, lease, ..Default::default() }));
     }
 
+    /// Has a client put a value that does not compress, and compact the store.
+    pub fn overwrite(&mut self, key: usize, bytes: usize) {
+        let value = (0..bytes / 8).flat_map(|_| self.rng.next_u64().to_le_bytes()).collect();
+        let key = format!("/{key}").into();
+        self.propose(Request::Put(pb::PutRequest { key, value, ..Default::default() }));
+        let revision = self.replica(0).reader().revision();
+        self.propose(Request::Compact(pb::CompactionRequest { revision, physical: false }));
+    }
+
     /// Has a client make any change, or compact the store.
     pub fn write(&mut self) {
         let request = match self.rng.place(12) {

@@ -118,6 +118,30 @@ fn a_local_archive_gives_way_to_the_store() {
 }
 
 #[test]
+fn a_local_archive_follows_updates_that_exceed_its_disk() {
+    let mut operator = Operator::new();
+    let Some(disk) = SmallDisk::mount(operator.folder.path("disk")) else { return };
+    operator.set("KAT_ARCHIVE", "local");
+    let data_dir = format!("--data-dir={}", disk.path("data").display());
+    let mut member = operator.member(Program::Kat).flags(&[&data_dir]).start();
+    for _ in 0..7 {
+        block_on(async {
+            let (mut client, mut value) = (connect(&member.endpoint()).await, vec![0; 1 << 20]);
+            for key in 0..22 {
+                getrandom::fill(&mut value).unwrap();
+                let put = client.put(key.to_string(), value.clone(), None).await.unwrap();
+                client.compact(put.header().unwrap().revision(), None).await.unwrap();
+            }
+        });
+        operator.settle(&member);
+    }
+    member.wait_for("archive_gave_way");
+    drop(member);
+    let verified = operator.run(&format!("archive verify {data_dir} --archive local"));
+    assert!(verified.contains("22 keys"), "{verified}");
+}
+
+#[test]
 fn a_crash_after_a_compaction_leaves_no_gap() {
     let operator = Operator::new();
     let mut member = operator.member(Program::Kat).start();
