@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use etcd_client::GetOptions;
 use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -31,13 +32,16 @@ use kat_proto::ids::LeaseId;
 /// A longer timeout would overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
 
+/// The longest search for a prompt endpoint before the first write.
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
+
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// What a caller chooses about its connection.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a call, or one page of a list, may take. `campaign` and `lock` have no limit.
+    /// How long a call, or one request of a list, may take. `campaign` and `lock` have no limit.
     pub request_timeout: Duration,
     /// The user, if the store has authentication enabled.
     pub credentials: Option<Credentials>,
@@ -165,6 +169,11 @@ impl Connection {
         self.0.request_timeout
     }
 
+    /// Returns the bytes of all responses to requests about keys.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.0.endpoints.iter().map(|route| route.traffic.sample().received_bytes).sum()
+    }
+
     /// Returns the endpoints other than the one in use.
     pub(crate) fn standbys(&self) -> impl Iterator<Item = &Arc<Route>> {
         let current = self.0.current.load(Ordering::Relaxed);
@@ -239,6 +248,9 @@ impl Connection {
             request_timeout: self.0.request_timeout,
             doing,
         };
+        if matches!(kind, Kind::Write(_)) {
+            self.probe_endpoints().await;
+        }
         let first = self.0.current.load(Ordering::Relaxed);
         let ended = closed.run_until_cancelled(attempts.run(first, call)).await;
         let (result, next) = ended.unwrap_or((Err(Error::Closed), first));
@@ -251,6 +263,32 @@ impl Connection {
                 Err(Error::Unavailable { why, maybe_applied: true, detail })
             }
             (result, _) => result,
+        }
+    }
+
+    /// Chooses an endpoint that answers promptly, if none has answered a call yet. A paused server
+    /// still accepts connections, and a write that was sent there cannot go elsewhere.
+    async fn probe_endpoints(&self) {
+        // A login has the same effect.
+        if self.0.endpoints.len() == 1 || self.0.login.is_some() || self.received_bytes() > 0 {
+            return;
+        }
+        let timeout = PROBE_TIMEOUT_MAX.min(self.0.request_timeout / 10);
+        let attempts = Attempts {
+            routes: &self.0.endpoints,
+            login: None,
+            kind: &Kind::Repeatable,
+            deadline: Instant::now() + timeout,
+            request_timeout: timeout,
+            doing: "probe",
+        };
+        let probe = |mut clients: Clients| {
+            let options = Some(GetOptions::new().with_count_only().with_serializable());
+            async move { Ok(Box::new(clients.kv.get([0], options).await?) as AnyResponse) }.boxed()
+        };
+        let first = self.0.current.load(Ordering::Relaxed);
+        if let (Ok(_), answering) = attempts.run(first, &probe).await {
+            self.turn(first, answering);
         }
     }
 

@@ -3,13 +3,19 @@
 //! etcd-client has them too, but it sends no second request before the first response, and it ties
 //! a keep-alive stream to one lease.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::HeaderValue;
+use http_body_util::BodyExt as _;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::body::Body;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
+use tower::ServiceExt as _;
 
 use kat_proto::etcdserverpb::lease_client::LeaseClient;
 use kat_proto::etcdserverpb::watch_client::WatchClient;
@@ -20,13 +26,23 @@ use kat_proto::etcdserverpb::{
 /// The responses of a stream. The first poll opens the stream.
 pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Returns a watch stream that ends if its member has no leader.
+/// Returns a watch stream that ends if its member has no leader, and counts its bytes.
 pub(crate) fn watch(
     channel: Channel,
     token: Option<HeaderValue>,
+    received_bytes: Arc<AtomicUsize>,
 ) -> (UnboundedSender<WatchRequest>, Responses<WatchResponse>) {
     let (requests, mut request) = request(token);
     request.metadata_mut().as_mut().insert("hasleader", HeaderValue::from_static("true"));
+    let count = move |body: Body| {
+        Body::new(body.map_frame(move |frame| {
+            frame
+                .data_ref()
+                .inspect(|it| _ = received_bytes.fetch_add(it.len(), Ordering::Relaxed));
+            frame
+        }))
+    };
+    let channel = channel.map_response(move |response: http::Response<Body>| response.map(count));
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let opening = async move { client.watch(request).await.map(Response::into_inner) };
     (requests, stream::once(opening).try_flatten().boxed())

@@ -5,12 +5,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::select_ok;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender, WeakUnboundedSender};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -29,6 +32,9 @@ const NO_ID: i64 = -1;
 
 /// The cancelled watchers, beyond the number of open ones, that end a stream of [`Group::Resumed`].
 const CANCELLED_MAX: usize = 8;
+
+/// The bytes that arrive before a confirmation, from which a stream counts as congested.
+const CONGESTED_BYTES: usize = 64 << 10;
 
 /// The error text of a stream that the client has ended itself. Its endpoint has not failed.
 pub(crate) const STREAM_REPLACED: &str = "the client replaces the watch stream";
@@ -63,6 +69,8 @@ struct State {
     channel: Channel,
     /// The streams of `channel`. New watchers use the last one; each ends with its last watcher.
     streams: Vec<WeakUnboundedSender<Command>>,
+    /// The bytes that the last stream has received.
+    received_bytes: Arc<AtomicUsize>,
     /// The auth token with which the last stream began.
     token: Option<HeaderValue>,
     next_id: i64,
@@ -88,25 +96,78 @@ impl Multiplexer {
         let state = State {
             channel: dial.monitored(),
             streams: Vec::new(),
+            received_bytes: Arc::default(),
             token: None,
             next_id: ID_FIRST,
         };
         Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
     }
 
-    /// Requests a watcher. Its first response confirms or refuses it.
-    pub(crate) fn watch(&self, request: WatchCreateRequest, token: Option<HeaderValue>) -> Watcher {
+    /// Returns a watcher with its first response, which confirms or refuses it. If that response
+    /// has waited for other watchers' events until `late_after`, a new connection is tried too.
+    pub(crate) async fn watch(
+        &self,
+        request: &WatchCreateRequest,
+        token: Option<&HeaderValue>,
+        late_after: Duration,
+    ) -> Result<(Watcher, WatchResponse), Status> {
+        let mut first = Box::pin(self.confirm(self.request(request, token), request, token));
+        let received = Arc::clone(&self.state.lock().received_bytes);
+        let before = received.load(Ordering::Relaxed);
+        loop {
+            if let Ok(confirmed) = timeout(late_after, &mut first).await {
+                return confirmed;
+            }
+            if before + CONGESTED_BYTES < received.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        self.leave_connection(&received);
+        let second = Box::pin(self.confirm(self.request(request, token), request, token));
+        select_ok([first, second]).await.map(|(confirmed, _)| confirmed)
+    }
+
+    /// Waits for the first response. If the client replaces the stream, the request is repeated.
+    async fn confirm(
+        &self,
+        mut watcher: Watcher,
+        request: &WatchCreateRequest,
+        token: Option<&HeaderValue>,
+    ) -> Result<(Watcher, WatchResponse), Status> {
+        loop {
+            match watcher.next().await {
+                Err(why) if why.message() == STREAM_REPLACED => {
+                    watcher = self.request(request, token);
+                }
+                response => return Ok((watcher, response?)),
+            }
+        }
+    }
+
+    /// Gives new watchers a new connection, unless they have left the stream of this counter.
+    fn leave_connection(&self, received_bytes: &Arc<AtomicUsize>) {
+        let mut state = self.state.lock();
+        if Arc::ptr_eq(&state.received_bytes, received_bytes) {
+            (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
+            state.received_bytes = Arc::default();
+        }
+    }
+
+    fn request(&self, request: &WatchCreateRequest, token: Option<&HeaderValue>) -> Watcher {
         let mut state = self.state.lock();
         let open = state.streams.last().and_then(WeakUnboundedSender::upgrade);
         let commands = match open.filter(|stream| !stream.is_closed()) {
-            Some(stream) if state.token == token => stream,
+            Some(stream) if state.token.as_ref() == token => stream,
             // A stream with an old token keeps its watchers, but gets no new ones.
-            _ => self.open(&mut state, token),
+            _ => self.open(&mut state, token.cloned()),
         };
         state.next_id += 1;
         let (id, (recipient, responses)) = (state.next_id, mpsc::unbounded_channel());
         commands
-            .send(Command::Create(WatchCreateRequest { watch_id: id, ..request }, recipient))
+            .send(Command::Create(
+                WatchCreateRequest { watch_id: id, ..request.clone() },
+                recipient,
+            ))
             .ok();
         Watcher { id, commands, responses }
     }
@@ -116,7 +177,9 @@ impl Multiplexer {
         if STREAMS_MAX <= state.streams.len() {
             (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
         }
-        let (requests, responses) = duplex::watch(state.channel.clone(), token.clone());
+        state.received_bytes = Arc::default();
+        let counter = Arc::clone(&state.received_bytes);
+        let (requests, responses) = duplex::watch(state.channel.clone(), token.clone(), counter);
         let (commands, received) = mpsc::unbounded_channel();
         let (unsent, unconfirmed, watchers, server_ids, awaiting_progress) = Default::default();
         let ignores_ids = Arc::clone(&self.ignores_ids);
@@ -141,7 +204,7 @@ impl Multiplexer {
 
 impl Watcher {
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
-        self.responses.recv().await.unwrap_or_else(|| Err(duplex::ended()))
+        self.responses.recv().await.unwrap_or_else(|| Err(Status::unavailable(STREAM_REPLACED)))
     }
 
     /// Requests a progress notification.
@@ -205,7 +268,8 @@ impl SharedStream {
         };
         commands.close();
         let unconfirmed = self.unconfirmed.iter().map(|(_, recipient)| recipient);
-        for recipient in self.watchers.values().chain(unconfirmed) {
+        let unsent = self.unsent.iter().map(|(_, recipient)| recipient);
+        for recipient in self.watchers.values().chain(unconfirmed).chain(unsent) {
             recipient.send(Err(failure.clone())).ok();
         }
     }
@@ -260,7 +324,7 @@ impl SharedStream {
             if response.watch_id != id {
                 self.ignores_ids.store(true, Ordering::Relaxed);
                 if self.has_pipelined {
-                    return Err(Status::unavailable("the server ignores watch ids"));
+                    return Err(Status::unavailable(STREAM_REPLACED));
                 }
             }
             self.server_ids.insert(id, response.watch_id);

@@ -41,7 +41,8 @@ impl Pages {
     }
 
     /// Reads the next page, of at most 1,000 keys; `None` after the last one. A prefix without keys
-    /// has one empty page.
+    /// has one empty page. A page that times out is requested again with fewer keys, up to
+    /// three times.
     ///
     /// After [`Error::Unavailable`], or if the future is dropped, the next call reads the same
     /// page. After [`Error::Compacted`], begin a new list.
@@ -55,6 +56,9 @@ impl Pages {
                 let options = GetOptions::new().with_range(end).with_limit(count as i64);
                 clients.kv.get(from, Some(options.with_revision(at))).await
             };
+            let before = connection.received_bytes();
+            // A first page without any response shows an outage, which fewer keys would not help.
+            let may_shrink = || 1 < count && (at != 0 || before < connection.received_bytes());
             let gone = Error::Compacted { compact_revision: Revision(at + 1) };
             match connection.read(&doing, call).await {
                 Err(Error::Compacted { .. }) => return Err(gone),
@@ -62,7 +66,7 @@ impl Pages {
                     return Err(gone);
                 }
                 // The link may be slow, or the values much larger than those of the page before.
-                Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if at != 0 && 1 < count => {
+                Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if may_shrink() => {
                     (self.keys_max, self.page_bytes) = (count.div_ceil(16), self.page_bytes / 2);
                 }
                 page => break page?,

@@ -15,6 +15,9 @@ use kat_proto::ids::Revision;
 use kat_proto::mvccpb::event::EventType;
 use kat_proto::mvccpb::{Event, KeyValue};
 
+/// The shortest wait for a confirmation on a congested stream, before a new connection is tried.
+const LATE_AFTER_MIN: Duration = Duration::from_millis(100);
+
 /// The timeout above which [`Source::reopen`] gives up.
 const REOPEN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -67,7 +70,9 @@ impl Source {
         target: &Target,
         start: Revision,
     ) -> Result<Source> {
-        Source::open_within(connection, target, start, connection.request_timeout()).await
+        let timeout = connection.request_timeout();
+        Source::open_within(connection, target, start, timeout, LATE_AFTER_MIN.max(timeout / 5))
+            .await
     }
 
     /// Opens a watch with a growing timeout. The confirmation waits for the events that other
@@ -79,7 +84,8 @@ impl Source {
     ) -> Result<Source> {
         let mut timeout = connection.request_timeout();
         loop {
-            match Source::open_within(connection, target, start, timeout).await {
+            // A second connection would fetch the missed events twice.
+            match Source::open_within(connection, target, start, timeout, Duration::MAX).await {
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. })
                     if !timeout.is_zero() && timeout < REOPEN_TIMEOUT_MAX =>
                 {
@@ -95,6 +101,7 @@ impl Source {
         target: &Target,
         start: Revision,
         timeout: Duration,
+        late_after: Duration,
     ) -> Result<Source> {
         let create = |Clients { route, .. }| async move {
             let request = WatchCreateRequest {
@@ -105,8 +112,9 @@ impl Source {
                 progress_notify: true,
                 ..WatchCreateRequest::default()
             };
-            let mut watcher = route.watches[target.group as usize].watch(request, route.token());
-            let created = last_revision(&accept(watcher.next().await?)?);
+            let (watches, token) = (&route.watches[target.group as usize], route.token());
+            let (watcher, first) = watches.watch(&request, token.as_ref(), late_after).await?;
+            let created = last_revision(&accept(first)?);
             Ok((watcher, created, route.index))
         };
         let doing = format!("watch {:?}", target.key);

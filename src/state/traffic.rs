@@ -17,7 +17,7 @@ pub(crate) struct Traffic(Mutex<Sample>);
 /// The counters of [`Traffic`] at one time.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Sample {
-    received_bytes: u64,
+    pub(crate) received_bytes: u64,
     /// The bytes that are still missing from the responses that have begun.
     missing_bytes: u64,
     /// The time until the last response began.

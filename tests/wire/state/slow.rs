@@ -61,6 +61,40 @@ async fn a_lease_moves_to_an_endpoint_that_takes_a_quarter_of_its_ttl(rig: &mut 
     assert_eq!(session.lost_reason(), None);
 }
 
+everywhere!(a_first_page_shrinks_on_a_thin_link: stock_etcd);
+async fn a_first_page_shrinks_on_a_thin_link(rig: &mut Rig) {
+    let state = rig.connect(Options::default());
+    for key in 0..8 {
+        state.put(&key.to_string(), &vec![0; 400_000]).await.unwrap();
+    }
+    rig.proxies[0].throttle(Some(&Link::new(500_000)));
+    assert_eq!(state.list_pages("").next_page().await.unwrap().unwrap().items.len(), 1);
+}
+
+everywhere!(a_new_watch_passes_the_events_of_an_unread_one);
+async fn a_new_watch_passes_the_events_of_an_unread_one(rig: &mut Rig) {
+    let options = Options { request_timeout: Duration::from_secs(10), credentials: None };
+    let state = rig.connect_to(&rig.addresses()[..1], options);
+    for _ in 0..8 {
+        state.put("a", &vec![0; 1_000_000]).await.unwrap();
+    }
+    rig.proxies[0].throttle(Some(&Link::new(200_000)));
+    let _unread = state.watch("a", Revision(1)).await.unwrap();
+    latency(Duration::from_secs(1)).await;
+    state.watch("b", Revision(0)).await.unwrap();
+}
+
+#[test]
+fn a_first_write_passes_a_paused_server() {
+    block_on(async {
+        let (paused, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), Server::kat());
+        let endpoints = [format!("http://{}", paused.local_addr().unwrap()), server.endpoint()];
+        let options = Options { request_timeout: Duration::from_secs(60), credentials: None };
+        let state = EtcdStore::connect(&endpoints, options).unwrap();
+        assert_eq!(state.put("a", b"").await, Ok(Revision(2)));
+    });
+}
+
 #[test]
 fn a_write_passes_all_endpoints_that_do_not_connect() {
     block_on(async {
