@@ -209,22 +209,11 @@ impl Candidate {
         self.role.send_replace(Role::Unknown);
         let reason = reason.unwrap_or(LostReason::ConnectionLost);
         let (event, node, word) = ("lost_leadership", self.node.as_str(), reason.as_str());
+        let (agent, text) = (self.owner.to_string(), format!("Lost KAT leadership: {reason}"));
         if [LostReason::Resigned, LostReason::Shutdown].contains(&reason) {
-            tracing::info!(
-                event,
-                scope = "kat",
-                node,
-                reason = word,
-                "Lost KAT leadership: {reason}"
-            );
+            tracing::info!(event, scope = "kat", node, reason = word, agent, "{text}");
         } else {
-            tracing::warn!(
-                event,
-                scope = "kat",
-                node,
-                reason = word,
-                "Lost KAT leadership: {reason}"
-            );
+            tracing::warn!(event, scope = "kat", node, reason = word, agent, "{text}");
         }
     }
 
