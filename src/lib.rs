@@ -92,6 +92,7 @@
 //! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/formats.md` |
 //! | locks and elections | `wire/api/services/contender.rs` |
+//! | a setting of HTTP/2 | `net/http2.rs` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
 //! | large values, and reads from a slow disk | `core/store/rows/`, `core/engine/prefetch.rs` |
@@ -113,6 +114,7 @@
 //! | fairness between connections | `core/replica/fair/`, `core/replica/proposals/admission.rs` |
 //! | sizes under a memory limit | `core/budget.rs`, `wire/api/memory/` (`pool.rs`) |
 //! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
+//! | the snapshot of a damaged store | `core/store/salvage.rs` |
 //! | a command or its help | `cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |
 //! | the steps of `init` | `node/commands/init.rs` |
