@@ -5,11 +5,12 @@
 //! first:
 //!
 //! 1. Connections that have sent nothing for seconds since they connected.
-//! 2. Connections that have sent no request for seconds, unless they are in a TLS handshake.
-//! 3. All others without an open request.
+//! 2. Connections that have sent no request for seconds.
+//! 3. Connections whose TLS handshake has stalled for seconds.
+//! 4. All others without an open request; a handshake in progress is the last.
 //!
-//! A flood fills a listener sooner than that. So while many connections are of one of the first two
-//! kinds, only they are closed.
+//! A flood fills a listener sooner than that. So while many connections have sent no request, a
+//! connection that has sent one is not closed.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -33,6 +34,8 @@ const UNUSED_MIN: Duration = Duration::from_secs(1);
 /// The time for both in a flood of a listener without calls: it has few connections, and a probe
 /// or a member must not wait for long.
 const PAGES_UNUSED_MIN: Duration = Duration::from_millis(20);
+/// The time for a TLS handshake in a flood of handshakes on such a listener.
+const PAGES_HANDSHAKE_MIN: Duration = Duration::from_millis(250);
 /// A flood has at least so many connections, and an eighth of the unused ones.
 const FLOOD_MIN: usize = 4;
 /// How long a listener for calls waits for a connection to end, before it ends the next one.
@@ -90,8 +93,8 @@ impl Unused {
     pub(super) fn end_one(&self, is_chosen: impl Fn(&Usage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
         let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
-        let unused = Vec::from_iter(chosen.filter(|it| !it.end.is_cancelled()).filter_map(|it| {
-            let state = it.state.lock();
+        let unused = Vec::from_iter(chosen.filter_map(|it| {
+            let (state, it) = (it.state.lock(), Some(it).filter(|it| !it.end.is_cancelled()));
             (state.open == 0).then_some((state.stage, now - state.since, it))
         }));
         next_to_end(&unused, self.role).inspect(|usage| usage.end.cancel()).is_some()
@@ -102,23 +105,31 @@ impl Unused {
     }
 }
 
-/// Chooses among connections by their stage, and by how long they have been unused.
-fn next_to_end<T: Copy>(unused: &[(Stage, Duration, T)], role: Role) -> Option<T> {
-    let flood = FLOOD_MIN.max(unused.len() / 8);
-    for stage in [Some(Stage::Silent), Some(Stage::Connected), None] {
-        let group = unused.iter().filter(|it| stage.is_none_or(|stage| it.0 == stage));
-        let is_flood = flood <= group.clone().count();
-        let unused_min = match stage {
-            _ if is_flood && role == Role::Pages => PAGES_UNUSED_MIN,
-            Some(_) => SILENT_MIN,
-            None => UNUSED_MIN,
+/// Chooses among connections by their stage, and by how long they have been unused. `None` stands
+/// for a connection that is ending: it still has its slot, so it counts towards a flood.
+fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> Option<T> {
+    let many = FLOOD_MIN.max(unused.len() / 8);
+    let unserved = unused.iter().filter(|it| it.0 != Stage::Used).count();
+    let (is_flood, is_pages) = (many <= unserved, role == Role::Pages);
+    let older = |min| unused.iter().filter(move |it| it.2.is_some() && min <= it.1);
+    for stage in [Stage::Silent, Stage::Connected, Stage::Handshake] {
+        // At least one of the three stages has a third. The others may be honest clients.
+        let is_common = unserved <= 3 * unused.iter().filter(|it| it.0 == stage).count();
+        let min = match (is_flood && is_pages && is_common, stage) {
+            (true, Stage::Handshake) => PAGES_HANDSHAKE_MIN,
+            (true, _) => PAGES_UNUSED_MIN,
+            (false, _) => SILENT_MIN,
         };
-        let oldest = group.max_by_key(|it| it.1).filter(|it| unused_min <= it.1);
-        if oldest.is_some() || is_flood {
-            return oldest.map(|it| it.2);
+        if let Some(oldest) = older(min).filter(|it| it.0 == stage).max_by_key(|it| it.1) {
+            return oldest.2;
         }
     }
-    None
+    if is_flood {
+        return None;
+    }
+    let is_crowded = is_pages && many <= older(Duration::ZERO).count();
+    let min = if is_crowded { PAGES_UNUSED_MIN } else { UNUSED_MIN };
+    older(min).max_by_key(|it| (it.0 != Stage::Handshake, it.1))?.2
 }
 
 /// The open requests of a connection.
@@ -258,7 +269,8 @@ mod tests {
 
     /// Returns the index of the next to end, among connections with unused times in milliseconds.
     fn next(role: Role, unused: &[(Stage, u64)]) -> Option<usize> {
-        let timed = unused.iter().zip(0..).map(|(it, at)| (it.0, Duration::from_millis(it.1), at));
+        let timed =
+            unused.iter().zip(0..).map(|(it, at)| (it.0, Duration::from_millis(it.1), Some(at)));
         next_to_end(&Vec::from_iter(timed), role)
     }
 
@@ -274,19 +286,44 @@ mod tests {
         ];
         for role in [Role::Calls, Role::Pages] {
             let order = [6, 5, 4, 3, 2, 1].map(|count| next(role, &all[..count]));
-            assert_eq!(order, [Some(5), Some(4), Some(3), Some(2), Some(1), None]);
+            assert_eq!(order, [Some(5), Some(4), Some(3), Some(1), Some(1), None]);
         }
+    }
+
+    #[test]
+    fn only_a_stalled_handshake_ends_before_a_served_client() {
+        for role in [Role::Calls, Role::Pages] {
+            assert_eq!(next(role, &[(Used, 9000), (Handshake, 2000)]), Some(1));
+            assert_eq!(next(role, &[(Used, 1000), (Handshake, 1900)]), Some(0));
+            let flood = |age| [&[(Used, 9000)], &[(Handshake, age); 1000][..]].concat();
+            assert_eq!((next(role, &flood(100)), next(role, &flood(2000))), (None, Some(1000)));
+        }
+    }
+
+    #[test]
+    fn a_flood_includes_all_stages_and_connections_that_are_ending() {
+        let unused = Unused::new(Role::Pages);
+        let all = [Used, Silent, Silent, Connected, Handshake].map(|stage| {
+            let usage = Usage::new(&unused, CancellationToken::new());
+            usage.reach(stage);
+            usage.state.lock().since = Instant::now().checked_sub(SILENT_MIN).unwrap();
+            usage
+        });
+        assert_eq!([(); 5].map(|()| unused.end_one(|_| true)), [true, true, true, true, false]);
+        assert!(!all[0].end.is_cancelled());
+        let mixed = [&[(Used, 9000)], &[(Silent, 30); 3][..], &[(Connected, 10); 3]].concat();
+        assert_eq!((next(Role::Calls, &mixed), next(Role::Pages, &mixed)), (None, Some(3)));
     }
 
     #[test]
     fn a_flood_displaces_only_its_own_connections() {
         for stage in [Silent, Connected] {
             let flood = [(stage, 500), (stage, 400), (stage, 1), (stage, 0)];
-            let all = [&[(Used, 9000), (Handshake, 5000)], &flood[..]].concat();
+            let all = [&[(Used, 9000), (Handshake, 1000)], &flood[..]].concat();
             assert_eq!((next(Role::Calls, &all), next(Role::Pages, &all)), (None, Some(2)));
             // A few new clients are no flood.
             assert_eq!(
-                (next(Role::Calls, &all[..5]), next(Role::Pages, &all[..5])),
+                (next(Role::Calls, &all[..4]), next(Role::Pages, &all[..4])),
                 (Some(0), Some(0))
             );
         }
