@@ -8,7 +8,8 @@
 //!   more than may be open. To stop at once would deadlock a client that sends all its requests
 //!   before it reads.
 //! - h2 remembers a stream for 5 s after the server has reset it, and never frees that table. So
-//!   connections with many resets share a budget, and pause when it is used up.
+//!   connections with many resets share a budget, and pause when it is used up. A share comes back
+//!   with its memory, when the connection closes. So a part of the budget is kept for small shares.
 //!
 //! The guard closes no connection.
 
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
 use crate::api::listen::frames::{DATA, END_STREAM, length};
@@ -43,12 +44,20 @@ const BATCH_FRAMES: usize = 256;
 /// How long h2 remembers a reset stream.
 const REMEMBERED: Duration = Duration::from_secs(5);
 
-/// Resets that every connection may cause in that time.
+/// Resets in that time that a connection may cause without a share, if there is no memory limit.
+/// A share up to this size is small.
 const FREE_RESETS: usize = 1024;
 
-/// Further resets of all connections: twice the most that h2 remembers for one of them.
+/// The free resets under a memory limit. With one more batch, and across two windows, they take a
+/// quarter of the memory that `clients.rs` counts for a connection.
+const LIMITED_FREE_RESETS: usize = 16;
+
+/// The part of the budget that only small shares may take.
+const RESERVED_RESETS: usize = 1 << 17;
+
+/// Further resets of all connections: twice the most that h2 remembers for one, and the reserve.
 static SHARED_RESETS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(budget::scaled(1 << 18)));
+    LazyLock::new(|| Semaphore::new(budget::scaled((1 << 18) + RESERVED_RESETS)));
 
 /// Watches the frames of a connection in both directions.
 pub(super) struct ResetGuard {
@@ -60,6 +69,8 @@ pub(super) struct ResetGuard {
     sent: Scanner,
     /// Frames that were received since h2 last had a turn to write.
     batch: usize,
+    /// Bytes that were read after the last frame of a batch.
+    held: Vec<u8>,
     /// Whether the last read returned `Pending`. h2 then writes all that the socket takes.
     has_yielded: bool,
     is_flushed: bool,
@@ -82,9 +93,11 @@ struct Backlog {
 
 /// The resets that a connection has sent.
 struct Resets {
+    budget: &'static Semaphore,
+    free: usize,
     count: usize,
     since: Instant,
-    /// The part of [`SHARED_RESETS`] that the connection holds until it closes.
+    /// The part of the budget that the connection holds until it closes.
     share: usize,
 }
 
@@ -100,11 +113,10 @@ struct Scanner {
 impl Scanner {
     /// Consumes bytes up to the end of the next header, and returns its type, flags and stream.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
-        let skipped = self.left.min(bytes.len());
-        let count = (HEAD_BYTES - self.head_bytes).min(bytes.len() - skipped);
-        self.head[self.head_bytes..][..count].copy_from_slice(&bytes[skipped..][..count]);
-        *bytes = &bytes[skipped + count..];
-        (self.left, self.head_bytes) = (self.left - skipped, self.head_bytes + count);
+        self.skip_payload(bytes);
+        let count = (HEAD_BYTES - self.head_bytes).min(bytes.len());
+        self.head[self.head_bytes..][..count].copy_from_slice(&bytes[..count]);
+        (*bytes, self.head_bytes) = (&bytes[count..], self.head_bytes + count);
         if self.head_bytes < HEAD_BYTES {
             return None;
         }
@@ -112,19 +124,39 @@ impl Scanner {
         let [_, _, _, kind, flags, stream @ ..] = self.head;
         Some((kind, flags, u32::from_be_bytes(stream) & STREAM_BITS))
     }
+
+    fn skip_payload(&mut self, bytes: &mut &[u8]) {
+        let count = self.left.min(bytes.len());
+        (*bytes, self.left) = (&bytes[count..], self.left - count);
+    }
 }
 
 impl Resets {
+    fn new(budget: &'static Semaphore) -> Resets {
+        let free = budget::limit().map_or(FREE_RESETS, |_| LIMITED_FREE_RESETS);
+        Resets { budget, free, count: 0, since: Instant::now(), share: 0 }
+    }
+
+    /// Returns the frames of a batch. Each may cause a reset, which is counted only afterwards.
+    fn batch_max(&self) -> usize {
+        BATCH_FRAMES.min(self.free + self.budget.available_permits())
+    }
+
     /// Counts a reset, and returns whether the connection has memory for it.
     fn add(&mut self, remembered_max: usize) -> bool {
         if REMEMBERED <= self.since.elapsed() {
             (self.count, self.since) = (0, Instant::now());
         }
         self.count += 1;
-        if self.count.min(remembered_max) <= FREE_RESETS + self.share {
+        if self.count.min(remembered_max) <= self.free + self.share {
             return true;
         }
-        let Ok(permit) = SHARED_RESETS.try_acquire() else { return false };
+        if FREE_RESETS <= self.share
+            && self.budget.available_permits() <= budget::scaled(RESERVED_RESETS)
+        {
+            return false;
+        }
+        let Ok(permit) = self.budget.try_acquire() else { return false };
         permit.forget();
         self.share += 1;
         true
@@ -134,7 +166,7 @@ impl Resets {
 impl Drop for Resets {
     fn drop(&mut self) {
         if self.share > 0 {
-            SHARED_RESETS.add_permits(self.share);
+            self.budget.add_permits(self.share);
         }
     }
 }
@@ -148,11 +180,12 @@ impl ResetGuard {
             received: Scanner { left: PREFACE.len(), ..Scanner::default() },
             sent: Scanner::default(),
             batch: 0,
+            held: Vec::new(),
             has_yielded: false,
             is_flushed: true,
             backlog: None,
             is_stopped: false,
-            resets: Resets { count: 0, since: Instant::now(), share: 0 },
+            resets: Resets::new(&SHARED_RESETS),
             pause: None,
         }
     }
@@ -173,23 +206,29 @@ impl ResetGuard {
         if self.is_stopped {
             return Poll::Pending;
         }
-        if BATCH_FRAMES <= self.batch {
+        if self.resets.batch_max() <= self.batch {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         Poll::Ready(())
     }
 
-    fn on_received(&mut self, mut bytes: &[u8]) {
+    /// Counts frames until the batch is full, and returns how many of the bytes h2 may get.
+    fn on_received(&mut self, all: &[u8]) -> usize {
+        let (mut bytes, batch_max) = (all, self.resets.batch_max());
         while let Some((kind, _, stream)) = self.received.next(&mut bytes) {
             self.batch += 1;
-            let Some(backlog) = &mut self.backlog else { continue };
-            match kind {
-                WINDOW_UPDATE => {}
-                RST_STREAM => backlog.cancelled += usize::from(backlog.open.remove(&stream)),
-                _ => drop(backlog.open.insert(stream)),
+            match (kind, &mut self.backlog) {
+                (WINDOW_UPDATE, _) | (_, None) => {}
+                (RST_STREAM, Some(it)) => it.cancelled += usize::from(it.open.remove(&stream)),
+                (_, Some(it)) => drop(it.open.insert(stream)),
+            }
+            if batch_max <= self.batch && self.is_http2 == Some(true) {
+                self.received.skip_payload(&mut bytes);
+                break;
             }
         }
+        all.len() - bytes.len()
     }
 }
 
@@ -204,10 +243,19 @@ impl Filter for ResetGuard {
             return Pin::new(io).poll_read(cx, buffer);
         }
         ready!(self.poll_allowed(cx));
-        let begin = buffer.filled().len();
-        ready!(Pin::new(io).poll_read(cx, buffer))?;
+        if self.held.is_empty() {
+            let begin = buffer.filled().len();
+            ready!(Pin::new(io).poll_read(cx, buffer))?;
+            let end = begin + self.on_received(&buffer.filled()[begin..]);
+            self.held = buffer.filled()[end..].to_vec();
+            buffer.set_filled(end);
+        } else {
+            let held = take(&mut self.held);
+            let count = self.on_received(&held[..held.len().min(buffer.remaining())]);
+            buffer.put_slice(&held[..count]);
+            self.held = held[count..].to_vec();
+        }
         self.has_yielded = false;
-        self.on_received(&buffer.filled()[begin..]);
         Poll::Ready(Ok(()))
     }
 
@@ -226,7 +274,8 @@ impl Filter for ResetGuard {
             }
             // h2 remembers twice as many streams as may be open.
             if kind == RST_STREAM && !self.resets.add(2 * self.streams_max) {
-                self.pause.get_or_insert_with(|| Box::pin(sleep(REMEMBERED)));
+                let end = self.resets.since + REMEMBERED;
+                self.pause.get_or_insert_with(|| Box::pin(sleep_until(end)));
             }
         }
     }
@@ -267,6 +316,45 @@ mod tests {
         (0..2).any(|_| {
             guard.poll_read(&mut &*frame, &mut cx, &mut ReadBuf::new(&mut [0; 64])).is_ready()
         })
+    }
+
+    fn resets(budget: &'static Semaphore) -> Resets {
+        let mut resets = Resets::new(budget);
+        resets.free = LIMITED_FREE_RESETS;
+        resets
+    }
+
+    #[test]
+    fn a_large_share_leaves_the_reserve_and_comes_back_when_its_connection_closes() {
+        static BUDGET: Semaphore = Semaphore::const_new(0);
+        let all = budget::scaled(RESERVED_RESETS) + 2 * FREE_RESETS;
+        BUDGET.add_permits(all);
+        let (mut large, mut small) = (resets(&BUDGET), resets(&BUDGET));
+        assert!((0..all).any(|_| !large.add(usize::MAX)));
+        assert!((0..FREE_RESETS).all(|_| small.add(usize::MAX)));
+        drop((large, small));
+        assert_eq!(BUDGET.available_permits(), all);
+    }
+
+    #[tokio::test]
+    async fn without_a_budget_batches_are_small_and_a_pause_ends_with_the_window() {
+        static BUDGET: Semaphore = Semaphore::const_new(0);
+        let (mut guard, mut cx) = (blocked(), Context::from_waker(Waker::noop()));
+        guard.resets = resets(&BUDGET);
+        guard.on_flushed(&cx);
+        let sent = Vec::from_iter((0..1000).flat_map(|stream| frame(DATA, 0, stream)));
+        let (mut socket, mut received) = (&sent[..], Vec::new());
+        for size in [4096, 100].repeat(200) {
+            let mut bytes = vec![0; size];
+            let mut buffer = ReadBuf::new(&mut bytes);
+            if guard.poll_read(&mut socket, &mut cx, &mut buffer).is_ready() {
+                received.extend_from_slice(buffer.filled());
+            }
+            assert!(guard.batch <= LIMITED_FREE_RESETS);
+        }
+        assert_eq!(received, sent);
+        guard.on_sent(&frame(RST_STREAM, 0, 1).repeat(100));
+        assert_eq!(guard.pause.unwrap().deadline(), guard.resets.since + REMEMBERED);
     }
 
     #[test]
