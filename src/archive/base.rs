@@ -1,5 +1,6 @@
 //! [`Base`]: the upload of a base, on a thread of its own, so that changes continue meanwhile.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
@@ -28,6 +29,19 @@ pub(crate) struct Base {
 pub(crate) fn whole(cut: &Cut) -> State {
     let granted = cut.leases.iter().map(|(&id, &ttl)| Lease { id, ttl }).collect();
     State { since: 0, granted, ended: Vec::new(), accounts: Some(cut.accounts.clone()) }
+}
+
+/// Reads all that a base would read, and returns whether it could. Damage becomes a finding.
+pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
+    let (paced, mut is_read) = (archive.clone(), false);
+    let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
+    let read = |_: &_| {
+        reader.scheduled_snapshot(false, &mut |_, snapshot| {
+            is_read = snapshot(&mut io::sink()).is_ok();
+        });
+    };
+    replica.contain(|| replica.read_whole(read).ok());
+    is_read
 }
 
 impl Base {

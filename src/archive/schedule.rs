@@ -89,7 +89,7 @@ impl Schedule {
             self.failure = None;
             return false;
         }
-        if host.now() < self.not_before {
+        if self.is_pausing(host.now()) {
             return false;
         }
         let is_wasted = own.bases().next_back().is_some_and(|base| !own.is_intact(base));
@@ -110,6 +110,11 @@ impl Schedule {
             (self.not_before, self.is_demanded) = (now + pause, true);
             self.wasted = self.wasted.saturating_sub(1);
         }
+    }
+
+    /// Tells whether the next base has to wait.
+    pub(crate) fn is_pausing(&self, now: Duration) -> bool {
+        now < self.not_before
     }
 
     /// Tells whether the last base was postponed. The next one then runs to its end.
@@ -139,6 +144,7 @@ mod tests {
         schedule.on_end(Some(&failure(io::Error::other(Postponed))), now, now);
         assert!(schedule.was_postponed() && schedule.is_demanded);
         assert_eq!(schedule.not_before, now + POSTPONED_PAUSE);
+        assert!(schedule.is_pausing(now) && !schedule.is_pausing(now + POSTPONED_PAUSE));
         assert_eq!(Report::from(schedule.failure().unwrap().clone()).exit, 14);
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::ResourceBusy] {
             schedule.on_end(Some(&failure(kind.into())), now, now);

@@ -4,8 +4,9 @@
 //! the loan: a new base takes the place of all older objects. Otherwise it pauses, and reports the
 //! space that it needs. It deletes in this order:
 //!
-//! 1. the oldest base and its changes, after the next base has been read back;
-//! 2. the newest changes, if a new base fits only without them;
+//! 1. the oldest base and its changes, after the next base has been read back, unless the store
+//!    itself is about to fail;
+//! 2. the newest changes, if a new base can follow at once, and fits only without them;
 //! 3. the last base, only if the store itself is about to fail.
 
 use std::path::Path;
@@ -49,13 +50,14 @@ pub(crate) struct Activity {
 }
 
 impl Shortage {
-    /// Makes room, and fails if the archive has to pause.
+    /// Makes room, and fails if the archive has to pause. `can_write_base` may take long.
     pub(crate) fn give_way(
         &mut self,
         archive: &Archive,
         own: &mut Timeline,
         data_dir: &Path,
         Activity { store_bytes, is_writing_base, base_overflowed, is_listing }: Activity,
+        can_write_base: impl FnOnce() -> bool,
     ) -> Result<()> {
         let Location::Directory(path) = &archive.settings.location else { return Ok(()) };
         let space = || archive.host.shared_disk(data_dir, path);
@@ -98,7 +100,10 @@ impl Shortage {
             && missing(base_max) == 0
         {
             let wanted = (reserve + base_max).saturating_sub(free());
-            delete(archive, own, &newest(own, last.as_ref(), wanted))?;
+            let names = newest(own, last.as_ref(), wanted);
+            if !names.is_empty() && can_write_base() {
+                delete(archive, own, &names)?;
+            }
         }
         let may_borrow = is_writing_base || missing(base) == 0;
         archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::executor::block_on;
 use prost::Message as _;
 
-use crate::base::{Base, whole};
+use crate::base::{Base, is_store_readable, whole};
 use crate::error::{Error, Fault, Result};
 use crate::lineage::{self, Break, Relation};
 use crate::listing::Reach;
@@ -237,16 +237,25 @@ impl Writer {
         }
     }
 
-    fn make_room(&mut self) -> Result<()> {
+    /// Tells whether a base may begin in this turn. Only then may changes be given up for one.
+    fn may_begin_base(&self, is_current: bool) -> bool {
+        is_current
+            && !self.replica.has_finding()
+            && !self.schedule.is_pausing(self.archive.host.now())
+    }
+
+    fn make_room(&mut self, is_current: bool) -> Result<()> {
         let activity = Activity {
             store_bytes: self.replica.reader().stored_bytes(),
             is_writing_base: self.base.is_some(),
             base_overflowed: self.schedule.failure().is_some_and(Error::is_overflow),
             is_listing: self.survey.is_some(),
         };
+        let may_begin = self.may_begin_base(is_current);
+        let can_write = || may_begin && is_store_readable(&self.archive, &self.replica);
         let own = self.timeline.as_mut().expect("a turn has a timeline");
         let tip = own.tip().cloned();
-        let room = self.shortage.give_way(&self.archive, own, &self.data_dir, activity);
+        let room = self.shortage.give_way(&self.archive, own, &self.data_dir, activity, can_write);
         if own.tip() != tip.as_ref() {
             self.restart();
         }
@@ -254,7 +263,7 @@ impl Writer {
     }
 
     fn upload(&mut self, is_current: bool) -> Result<()> {
-        self.make_room()?;
+        self.make_room(is_current)?;
         for mark in self.marks.difference(&self.own().marks).cloned().collect::<Vec<_>>() {
             let lineage = (mark.kind == Kind::Origin).then(|| lineage::of(&self.replica, 1));
             let entry = self.archive.write(mark, Object { lineage, ..Object::default() })?;
@@ -267,6 +276,7 @@ impl Writer {
             Err(why)
                 if why.is_overflow()
                     && self.shortage.has_room_for_base
+                    && self.may_begin_base(is_current)
                     && self.revision == reached =>
             {
                 let (event, after) = ("archive_gap", reached);

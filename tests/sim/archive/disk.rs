@@ -55,6 +55,7 @@ struct Run {
     archive: Archive,
     cluster: Cluster,
     writer: Option<Writer>,
+    has_quorum: bool,
     rng: Rng,
 }
 
@@ -82,6 +83,27 @@ pub fn run_on_small_disk(seed: u64) -> Result<Sum, String> {
     Ok(run.disk.files.lock().sum.clone())
 }
 
+#[test]
+fn the_newest_changes_stay_until_a_base_can_follow() {
+    let mut run = Run::new(1);
+    run.catch_up().unwrap();
+    let deletions = |run: &Run| run.disk.files.lock().sum.repairs.clone();
+    run.has_quorum = false;
+    (0..80).for_each(|_| drop(run.update()));
+    assert!(deletions(&run).is_empty(), "without a quorum: {}", run.describe());
+
+    let replica = run.cluster.replica(0);
+    replica.set_known_damage(replica.store_generation(), Some("a value".to_owned()));
+    run.has_quorum = true;
+    assert!(run.catch_up().is_err());
+    assert!(deletions(&run).is_empty(), "with a damaged store: {}", run.describe());
+
+    replica.set_known_damage(replica.store_generation(), None);
+    run.catch_up().unwrap();
+    assert!(deletions(&run).contains_key("changes trimmed"));
+    run.check_restore();
+}
+
 impl Run {
     fn new(seed: u64) -> Run {
         let (mut rng, truth) = (Rng::new(seed), Arc::new(AtomicI64::new(BEGIN)));
@@ -98,7 +120,7 @@ impl Run {
             files: Mutex::new(Files { store: store * rng.between(10, 15) / 10, ..<_>::default() }),
         });
         (archive.storage, archive.host) = (disk.clone(), disk.clone());
-        Run { disk, archive, cluster, writer: None, rng }
+        Run { disk, archive, cluster, writer: None, has_quorum: true, rng }
     }
 
     fn turn(&mut self) -> Result<(), Error> {
@@ -106,7 +128,7 @@ impl Run {
         let (archive, replica) = (self.archive.clone(), self.cluster.replica(0));
         let new = || Writer::new(archive, replica, &World::scratch().directory, None, false);
         let writer = self.writer.get_or_insert_with(new);
-        writer.survey(false).and_then(|()| writer.turn(true))
+        writer.survey(false).and_then(|()| writer.turn(self.has_quorum))
     }
 
     fn update(&mut self) -> Result<(), Error> {
