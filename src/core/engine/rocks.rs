@@ -424,9 +424,16 @@ impl Engine for Rocks {
     }
 
     fn compact(&self) {
+        // A rewrite of a damaged table would fail all writes, so a store reads its tables first.
+        let scrubbed = (!self.options.wal).then(|| self.scrub(&mut |_| true));
+        if let Some(Err(Flaw::Damaged(why))) = &scrubbed {
+            let event = "defragmentation_refused";
+            tracing::error!(event, "the store is damaged, and is not defragmented: {why}");
+            return;
+        }
         // A rewrite beside a frozen engine leaves deleted rows on the last level. The raft log
-        // discards whole files instead, and a rewrite of a damaged table would fail all writes.
-        let includes_last_level = !self.options.wal && !self.is_damaged.load(Ordering::Relaxed);
+        // discards whole files instead.
+        let includes_last_level = scrubbed == Some(Ok(()));
         for family in self.options.families {
             self.rewrite(family, None, includes_last_level);
         }

@@ -276,6 +276,27 @@ fn a_compaction_frees_the_rows_that_an_earlier_one_kept_for_a_frozen_engine() {
 }
 
 #[test]
+fn a_compaction_leaves_a_damaged_table_alone_and_writes_go_on() {
+    // Without a newer row in the table's range, only a forced rewrite reads the table.
+    for newer in ["z", "050"] {
+        let folder = tempfile::tempdir().unwrap();
+        let rocks = Rocks::open(folder.path(), STATE).unwrap();
+        (0..100).for_each(|row| rocks.write(put(&format!("{row:03}"), &"x".repeat(5000))));
+        rocks.compact();
+        let table = folder.path().join(rocks.db.live_files().unwrap()[0].name.trim_matches('/'));
+        let mut bytes = std::fs::read(&table).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(&table, bytes).unwrap();
+        rocks.write(put(newer, "x"));
+        rocks.compact();
+        rocks.write(put("later", "x"));
+        rocks.flush();
+        assert!(has(&rocks, "later") && table.exists());
+    }
+}
+
+#[test]
 fn a_long_log_loses_whole_files_and_a_short_one_single_rows() {
     let folder = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), LOG).unwrap();
