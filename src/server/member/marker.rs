@@ -41,15 +41,20 @@ pub(crate) fn is_marker(path: &Path) -> bool {
 
 /// Tells whether a `snap` directory has a database of etcd. An empty one in a marker is none.
 pub(crate) fn has_database(snap: &Path) -> bool {
+    snap.join(DB).exists() && !has_empty_database(snap)
+}
+
+/// Tells whether a marker has a database that is a regular file, and is known to be empty.
+fn has_empty_database(snap: &Path) -> bool {
     let path = snap.join(DB);
-    let Ok(found) = path.metadata() else { return false };
+    let Ok(found) = path.symlink_metadata() else { return false };
     let refuse_row = |_: &[u8], _: &[u8], _: &[u8]| Err(io::ErrorKind::AlreadyExists.into());
-    let is_empty = || match File::open(&path) {
-        Ok(file) => found.len() == 0 || bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
+    let has_no_row = || match File::open(&path) {
+        Ok(file) => bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
         // The tool has run as root.
-        Err(_) => found.len() == EMPTY_DB_BYTES,
+        Err(why) => why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_DB_BYTES,
     };
-    !(snap.join(BLOCKER).is_dir() && found.is_file() && is_empty())
+    snap.join(BLOCKER).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
 /// Makes sure that a member directory has the marker. A failure is logged: a member that cannot
@@ -57,7 +62,7 @@ pub(crate) fn has_database(snap: &Path) -> bool {
 pub(crate) fn ensure(member_dir: &Path) {
     let path = member_dir.join(SNAP);
     if path.join(BLOCKER).is_dir() {
-        if !has_database(&path) && pinned::remove_file(path.join(DB)).is_ok() {
+        if has_empty_database(&path) && pinned::remove_file(path.join(DB)).is_ok() {
             let text = "removed the empty database that an offline tool of etcd had created; \
                         such tools do not change kat's store";
             tracing::warn!(event = "empty_database_removed", "{text}");
@@ -143,5 +148,24 @@ fn remove(path: &Path) -> io::Result<()> {
         true => pinned::remove_dir_all(path),
         false if path.exists() => pinned::remove_file(path),
         false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_in_the_place_of_the_database_is_kept() {
+        let folder = tempfile::tempdir().unwrap();
+        let db = folder.path().join(SNAP).join(DB);
+        ensure(folder.path());
+        fs::write(folder.path().join("empty"), "").unwrap();
+        for target in ["../unmounted/db", DB, "../empty"] {
+            std::os::unix::fs::symlink(target, &db).unwrap();
+            ensure(folder.path());
+            assert!(db.is_symlink(), "{target}");
+            fs::remove_file(&db).unwrap();
+        }
     }
 }
