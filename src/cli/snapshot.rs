@@ -1,9 +1,12 @@
 //! `kat-agent snapshot`: saves a store, lists the backups of a node, and restores one.
 
-use std::io::{self, IsTerminal as _, stdout};
+use std::io::{self, IsTerminal as _, Stdout, Write, stdout};
 use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use clap::{Args, Subcommand};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
@@ -137,6 +140,28 @@ pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
     }
 }
 
+/// Compresses to standard output. Only a whole snapshot ends with gzip's checksum.
+struct Gzip;
+
+impl Gzip {
+    fn encoder() -> MutexGuard<'static, GzEncoder<Stdout>> {
+        // A static is never dropped, which after a failure would add the checksum to a part.
+        static ENCODER: LazyLock<Mutex<GzEncoder<Stdout>>> =
+            LazyLock::new(|| Mutex::new(GzEncoder::new(stdout(), Compression::fast())));
+        ENCODER.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Write for Gzip {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Gzip::encoder().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Gzip::encoder().flush()
+    }
+}
+
 async fn save(
     file: Option<&Path>,
     is_transfer: bool,
@@ -149,7 +174,7 @@ async fn save(
             let fix = "name a file, or send the output to one; run kubectl exec without -t";
             return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
         }
-        _ if is_transfer => Target::Gzip(Box::new(stdout())),
+        _ if is_transfer => Target::Stream(Box::new(Gzip)),
         _ if is_stdout => {
             if environment().contains_key("KUBERNETES_SERVICE_HOST") {
                 print_error(MAY_BE_CUT);
@@ -173,6 +198,10 @@ async fn save(
     };
     warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
     if is_transfer {
+        let ended = Gzip::encoder().try_finish().and_then(|()| stdout().flush());
+        let fix = "run the command again";
+        ended
+            .map_err(|why| Kind::IO.report("cannot write to standard output", fix).because(why))?;
         // Kubernetes drops the output that is still on its way when the command exits.
         progress::read(|| io::copy(&mut io::stdin(), &mut io::sink()).ok()).await;
     }

@@ -9,23 +9,54 @@ use kat_proto::ids::LogIndex;
 
 /// Visits the entries that follow `applied` without a hole, in the rows that consecutive writes to
 /// a log have left. It ends at their commit index: a later write may have replaced the others.
-/// No leader replaces the entries of a sole voter, which writes its commit index lazily.
+/// No leader replaces the entries of a sole voter, which writes its commit index lazily. `visit`
+/// tells whether there is a sole voter after its entry.
 pub(crate) fn replay_remains(
     writes: &dyn Engine,
     applied: LogIndex,
-    is_sole_voter: bool,
-    visit: &mut dyn FnMut(Committed),
+    mut is_sole_voter: bool,
+    visit: &mut dyn FnMut(Committed) -> bool,
 ) {
     let commit = read_hard_state(writes).map_or(0, |state| state.commit);
-    let commit = if is_sole_voter { u64::MAX } else { commit };
     let mut next = applied.0 + 1;
     writes.scan(ENTRIES, &next.to_be_bytes(), None, &mut |key, value| {
         let entry = decode_entry(key, value).ok();
-        let Some(entry) = entry.filter(|entry| entry.index == next && next <= commit) else {
+        let is_committed = is_sole_voter || next <= commit;
+        let Some(entry) = entry.filter(|entry| entry.index == next && is_committed) else {
             return ControlFlow::Break(());
         };
-        visit(Committed::from_raft(entry));
+        is_sole_voter = visit(Committed::from_raft(entry));
         next += 1;
         ControlFlow::Continue(())
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::super::rows::FAMILIES;
+    use super::*;
+    use crate::engine::{Batch, Memory, Options};
+    use kat_proto::kat::peer::Entry;
+
+    #[test]
+    fn entries_after_the_commit_index_count_only_while_there_is_a_sole_voter() {
+        let writes = Memory::new(Options { families: FAMILIES, wal: true });
+        let mut batch = Batch::default();
+        for index in 1..=3_u64 {
+            let entry = Entry { index, term: 1, ..Entry::default() };
+            batch.put(ENTRIES, &index.to_be_bytes(), &entry.encode_to_vec());
+        }
+        writes.write(batch);
+        for (is_sole_voter, expected) in [(false, &[][..]), (true, &[1, 2])] {
+            let mut visited = Vec::new();
+            // Entry 2 adds a voter.
+            replay_remains(&writes, LogIndex(0), is_sole_voter, &mut |entry| {
+                visited.push(entry.index.0);
+                entry.index.0 < 2
+            });
+            assert_eq!(visited, expected);
+        }
+    }
 }

@@ -237,10 +237,15 @@ pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
 }
 
 /// Applies the committed entries that follow a store, from consecutive writes to a damaged log.
-pub fn apply_remains(store: &mut Store, writes: &dyn Engine) {
-    let (applied, is_sole_voter) = (store.reader().applied(), store.reader().members().len() == 1);
-    let mut apply = |Committed { index, term, data, .. }| drop(store.apply(index, term, &data));
-    consensus::replay_remains(writes, applied, is_sole_voter, &mut apply);
+pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store::Losses) {
+    let reader = store.reader();
+    let is_sole_voter = || reader.voters().len() == 1;
+    let mut apply = |Committed { index, term, data, .. }| {
+        losses.check_entry(&reader, index, &data);
+        store.apply(index, term, &data);
+        is_sole_voter()
+    };
+    consensus::replay_remains(writes, reader.applied(), is_sole_voter(), &mut apply);
 }
 
 /// Starts raft behind the last applied entry.

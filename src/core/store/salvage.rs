@@ -3,18 +3,30 @@
 //! A stub names the key of a damaged value. A small value is in a block of whole rows, which fails
 //! as a unit. Such a block is also read without its checksum, but only for the names of its keys.
 //!
-//! A lost row is first copied without its value, so that the txns in the rest of the raft log find
-//! the revisions that they compare. [`Losses::delete_keys`] then removes it. Its key must not go
-//! back to an earlier value.
+//! A lost row is first copied with a placeholder as its value, so that the txns in the rest of the
+//! raft log find the revisions that they compare. [`Losses::delete_keys`] then removes it, and the
+//! rows that have inherited the placeholder. Its key must not go back to an earlier value.
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use bytes::Bytes;
+use prost::Message as _;
+
 use super::apply::Store;
-use super::body::Body;
+use super::body::{Body, decode};
+use super::command::{Request, read_entry};
+use super::key_range::KeyRange;
+use super::reader::Reader;
 use super::rows::stored::{Stored, is_stub, unpack};
 use super::schema::{ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, VALUES, Version};
+use super::stock::is_etcd_entry;
 use crate::engine::{Batch, Engine, Family, tolerate};
+use kat_proto::etcdserverpb::{self as pb, compare::CompareTarget, request_op};
+use kat_proto::ids::LogIndex;
+use kat_proto::mvccpb::KeyValue;
 
+/// Stands for a lost value. The random bytes keep it apart from the values of clients.
+const PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd3";
 /// A position after all rows. A position is the revision and the place within it, as one number.
 const END: u128 = 1 << 127;
 
@@ -26,6 +38,8 @@ pub struct Losses {
     /// The first and the last revision around each unreadable block. Keys that these revisions have
     /// changed may be unknown.
     pub revisions: Vec<(u64, u64)>,
+    /// The replayed entries with a txn that compares a lost value, and may take the wrong branch.
+    pub entries: Vec<LogIndex>,
 }
 
 impl Losses {
@@ -92,9 +106,33 @@ impl Losses {
         let (Some(version), Some(row)) = (Version::parse(key), Stored::parse(row)) else { return };
         // An unverified row that contradicts its revision does not name a key reliably.
         if !row.body.key.is_empty() && (version.deleted || row.body.mod_revision == version.main) {
-            put(to, REVISIONS, key, &without_value(&row.body));
+            let mut copy = decode(without_value(&row.body).into());
+            if !version.deleted {
+                copy = KeyValue { value: Bytes::from_static(PLACEHOLDER), ..copy };
+            }
+            put(to, REVISIONS, key, &copy.encode_to_vec());
             self.rows.push((version, row.body.key.to_vec()));
         }
+    }
+
+    /// Records an entry that is about to be applied, if its outcome depends on a lost value.
+    pub(crate) fn check_entry(&mut self, reader: &Reader, index: LogIndex, data: &Bytes) {
+        let is_lost = |key: &[u8]| {
+            let get = pb::RangeRequest { key: key.to_vec().into(), ..Default::default() };
+            reader.range(&get).is_ok_and(|it| it.kvs.iter().any(|kv| kv.value == PLACEHOLDER))
+        };
+        let mut keys = self.rows.iter().map(|(_, key)| key);
+        let depends = if is_etcd_entry(data) {
+            // An entry of a migration counts if it names the key at all.
+            keys.any(|key| data.windows(key.len()).any(|it| it == key) && is_lost(key))
+        } else {
+            let requests = Vec::from_iter(read_entry(data).into_iter().filter_map(|it| it.1));
+            keys.any(|key| {
+                let reads = |it: &Request| matches!(it, Request::Txn(txn) if compares(txn, key));
+                requests.iter().any(|it| reads(&it.1)) && is_lost(key)
+            })
+        };
+        self.entries.extend(depends.then_some(index));
     }
 
     /// Removes the lost rows from the engine of a store, which has to be opened again. Returns the
@@ -102,9 +140,24 @@ impl Losses {
     pub fn delete_keys(&self, store: Store) -> Vec<Vec<u8>> {
         let (shared, mut batch, mut keys) = (store.reader().shared(), Batch::default(), Vec::new());
         drop(store);
-        let state = shared.state.read();
-        for (version, key) in &self.rows {
+        let (state, engine, mut rows) = (shared.state.read(), &shared.engine, self.rows.clone());
+        // A put with `ignore_value` has copied the placeholder.
+        engine.scan(REVISIONS, &[], None, &mut |at, row| {
+            let is_affected = |key: &[u8]| self.rows.iter().any(|it| it.1 == key);
+            let (version, stored) = Stored::of(at, row);
+            let whole = (is_stub(row) && is_affected(stored.body.key))
+                .then(|| engine.get(VALUES, at).and_then(unpack));
+            let whole = whole.flatten();
+            if Body::parse(whole.as_deref().unwrap_or(row))
+                .is_some_and(|it| it.value == PLACEHOLDER)
+            {
+                rows.push((version, stored.body.key.to_vec()));
+            }
+            Continue(())
+        });
+        for (version, key) in &rows {
             batch.delete(REVISIONS, &version.key());
+            batch.delete(VALUES, &version.key());
             if state.keyspace.get(key).is_some_and(|index| index.latest() == *version) {
                 let tombstone = without_value(&Body { key, ..Body::default() });
                 batch.put(REVISIONS, &Version { deleted: true, ..*version }.key(), &tombstone);
@@ -113,8 +166,20 @@ impl Losses {
         }
         shared.engine.write(batch);
         keys.sort();
+        keys.dedup();
         keys
     }
+}
+
+/// Tells whether a txn, or one within it, compares the value of a key.
+fn compares(txn: &pb::TxnRequest, key: &[u8]) -> bool {
+    let reads = |it: &pb::Compare| {
+        it.target == i32::from(CompareTarget::Value)
+            && KeyRange::new(&it.key, &it.range_end).holds(key)
+    };
+    let mut nested = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
+    txn.compare.iter().any(reads)
+        || nested.any(|op| matches!(op, request_op::Request::RequestTxn(txn) if compares(txn, key)))
 }
 
 /// Returns a position after `failed` at which a scan can begin, or [`END`].

@@ -6,14 +6,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
-use std::mem::ManuallyDrop;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::body::Body;
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use futures::StreamExt as _;
 use http::Method;
 
@@ -44,8 +41,6 @@ pub enum Target {
     File(PathBuf),
     /// Somewhere else, such as a pipe.
     Stream(Box<dyn Write + Send>),
-    /// A stream that gets gzip. Only a whole snapshot ends with gzip's checksum.
-    Gzip(Box<dyn Write + Send>),
 }
 
 /// A snapshot that was saved.
@@ -62,7 +57,8 @@ pub struct Saved {
 /// Saves the store of a node. A file appears when it is complete and was read back.
 ///
 /// # Errors
-/// There is no node, its store cannot be read, or the target cannot be written.
+/// There is no node, its store cannot be read, or the target cannot be written. If damage has cost
+/// keys, only a [`Target::File`] is written, and the error lists them.
 pub async fn save(
     inputs: Inputs,
     target: Target,
@@ -108,19 +104,10 @@ async fn save_from(
     let named = match target {
         Target::Stream(mut out) => {
             let name = Path::new("standard output");
-            return Ok((None, copy(origin, &mut out, name, progress).await?));
-        }
-        Target::Gzip(out) => {
-            let name = Path::new("standard output");
-            // After a failure, dropping the encoder would add the checksum to a part.
-            let mut gzip = ManuallyDrop::new(GzEncoder::new(out, Compression::fast()));
-            let warning = copy(origin, &mut *gzip, name, progress).await?;
-            let ended = ManuallyDrop::into_inner(gzip).finish().and_then(|mut out| out.flush());
-            ended.map_err(|why| cannot_write(name, &why))?;
-            return Ok((None, warning));
+            return Ok((None, copy(origin, &mut out, name, false, progress).await?.0));
         }
         Target::File(path) if is_stream(&path) => {
-            return Ok((None, copy(origin, open_stream(&path)?, &path, progress).await?));
+            return Ok((None, copy(origin, open_stream(&path)?, &path, false, progress).await?.0));
         }
         Target::File(path) => Some(path),
         Target::Backups => None,
@@ -147,7 +134,8 @@ async fn save_from(
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    let warning = copy(origin, eager(partial.file()), partial.path(), progress).await?;
+    let (out, is_named) = (eager(partial.file()), named.is_some());
+    let (warning, loss) = copy(origin, out, partial.path(), is_named, progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
     let model = named.as_deref().map_or(data_dir, Path::parent);
@@ -160,7 +148,23 @@ async fn save_from(
         (None, Some((paths, owner, time))) => paths.backup_path.join(owner.file(time, revision)),
         (None, None) => unreachable!("a file without a name was refused"),
     };
-    Ok((Some(tokio::task::block_in_place(|| finish(partial, name, progress))?), warning))
+    let saved = tokio::task::block_in_place(|| finish(partial, name, progress))?;
+    match loss {
+        Some(loss) => Err(incomplete(loss, &saved.file, warning).into()),
+        None => Ok((Some(saved), warning)),
+    }
+}
+
+/// Reports a snapshot that lacks keys, with the code of the damage.
+fn incomplete(damage: Report, file: &Path, why: Option<String>) -> Report {
+    let what = format!("{} was written, but has only the intact keys", quoted(file));
+    let fix = format!(
+        "restore either this file or your latest backup, as docs/backups.md says; on a node:\n\
+         kat-agent snapshot restore {}\n\
+         then write the lost keys again",
+        quoted(file)
+    );
+    Report { what, why, fix, ..damage }
 }
 
 /// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
@@ -179,17 +183,29 @@ fn open_stream(path: &Path) -> Result<File, Report> {
     }
 }
 
-/// Copies a store, and returns the warning of a salvaged or stale one.
+/// Copies a store. Returns the warning of a salvaged or stale one, and the damage that has cost
+/// keys. Such a store goes only to a file that the operator has named: it is no ordinary backup.
 async fn copy(
     origin: &Origin<'_>,
     out: impl Write + Send,
     path: &Path,
+    is_named: bool,
     progress: &Progress,
-) -> Result<Option<String>, Failure> {
+) -> Result<(Option<String>, Option<Report>), Failure> {
     let source = match origin {
         Origin::Directory(place) => Source::find(place)?,
-        Origin::Endpoints(remote) => return Ok(download(remote, out, path, progress).await?),
+        Origin::Endpoints(remote) => {
+            return Ok((download(remote, out, path, progress).await?, None));
+        }
     };
+    let loss =
+        if let Source::Salvaged(salvaged, _) = &source { salvaged.loss.clone() } else { None };
+    if !is_named && let Some(loss) = loss {
+        tokio::task::block_in_place(|| drop(source));
+        let fix = "nothing was saved. To save the intact keys and list the others, run this \
+                   command with the name of a file:   kat-agent snapshot save FILE";
+        return Err(Report { fix: fix.to_owned(), ..loss }.into());
+    }
     let warning = match &source {
         Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
         Source::Running(admin) => {
@@ -200,7 +216,7 @@ async fn copy(
     };
     let copied = source.copy(out, path, progress).await;
     tokio::task::block_in_place(|| drop(source));
-    copied.map(|()| warning)
+    copied.map(|()| (warning, loss))
 }
 
 /// Reads a file back, and gives it its name.

@@ -24,6 +24,8 @@ pub struct Salvaged {
     pub reader: Reader,
     /// The damage, the revision of the store, and what may be missing, as text for the operator.
     pub warning: String,
+    /// The reason for which the member does not open, if keys are lost or in doubt.
+    pub loss: Option<Report>,
     /// Removed after the store is closed: fields are dropped in their order.
     _copy: TempDir,
 }
@@ -45,30 +47,32 @@ impl Salvaged {
         let read_whole = |generation| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
             store.reader().check_values(&mut |_| true).ok()?;
-            let missing = replay(&mut store, &place)?;
-            Some((store.reader(), missing))
+            let missing = replay(&mut store, &place, &mut Losses::default())?;
+            Some((store.reader(), missing, String::new()))
         };
         let read_intact = |generation| {
             let (damaged, engine) =
                 (states.inspect(generation).ok()?, copies.open(generation).ok()?);
-            let losses = Losses::copy(&*damaged, &*engine);
+            let mut losses = Losses::copy(&*damaged, &*engine);
             let mut store = Store::open(Arc::clone(&engine), options).ok()?;
-            let (flushed, missing) = (store.reader().revision(), replay(&mut store, &place)?);
-            let lost = describe(&losses.delete_keys(store), &losses.revisions, flushed);
-            Some((Store::open(engine, options).ok()?.reader(), missing + &lost))
+            let (flushed, missing) =
+                (store.reader().revision(), replay(&mut store, &place, &mut losses)?);
+            let lost = describe(&losses.delete_keys(store), &losses, flushed);
+            Some((Store::open(engine, options).ok()?.reader(), missing, lost))
         };
         for generation in states.found().into_iter().rev() {
             let whole = catch(|| read_whole(generation)).ok().flatten();
             match whole.map_or_else(|| catch(|| read_intact(generation)), |it| Ok(Some(it))) {
-                Ok(Some((reader, missing))) => {
+                Ok(Some((reader, missing, lost))) => {
                     let warning = format!(
                         "the member is damaged: {cause}\n\
-                         the snapshot has revision {} (raft entry {}); {missing}\n\
+                         the snapshot has revision {} (raft entry {}); {missing}{lost}\n\
                          if another member has the data, use that one",
                         reader.revision(),
                         reader.applied().0
                     );
-                    return Ok(Salvaged { reader, warning, _copy: copy });
+                    let loss = (!lost.is_empty()).then_some(refusal);
+                    return Ok(Salvaged { reader, warning, loss, _copy: copy });
                 }
                 Err(why) if engine_failure(&Damage::Io(why.clone())).is(Kind::NO_SPACE) => {
                     return Err(no_room(copy.path().parent().unwrap_or(copy.path())));
@@ -82,10 +86,10 @@ impl Salvaged {
 
 /// Applies what remains of the raft log, and describes the entries that are missing. Returns `None`
 /// for the store of a new member, which has no members before the snapshot arrives.
-fn replay(store: &mut Store, member_dir: &Path) -> Option<String> {
+fn replay(store: &mut Store, member_dir: &Path, losses: &mut Losses) -> Option<String> {
     let from = store.reader().applied().0 + 1;
     let last = RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE, from, &mut |writes| {
-        apply_remains(store, writes);
+        apply_remains(store, writes, losses);
     });
     store.catch_up();
     let applied = store.reader().applied().0;
@@ -97,12 +101,16 @@ fn replay(store: &mut Store, member_dir: &Path) -> Option<String> {
 }
 
 /// Lists the losses of a store that had the revision `newest`, one on each line.
-fn describe(keys: &[Vec<u8>], revisions: &[(u64, u64)], newest: i64) -> String {
+fn describe(keys: &[Vec<u8>], losses: &Losses, newest: i64) -> String {
     let mut text = String::new();
     for key in keys {
         write!(text, "\nlost key: {}", key_text(key)).ok();
     }
-    for (first, last) in revisions {
+    for index in &losses.entries {
+        let effect = "its txn may have taken the wrong branch";
+        write!(text, "\nraft entry {index} compares a lost value: {effect}").ok();
+    }
+    for (first, last) in &losses.revisions {
         let last = newest.unsigned_abs().min(*last);
         let effect = "other keys that they changed may be missing, or have an earlier value";
         write!(text, "\nrevisions {first} to {last} are partly unreadable: {effect}").ok();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 
 use super::{etcdutl_restore, expect, run};
 use crate::cluster::replacing::copy;
@@ -56,7 +56,9 @@ fn salvage(value_bytes: usize, damaged: usize, later: fn(&Server)) -> (Keys, Key
     let mut shell = folder.command("/bin/sh");
     let output = shell.env("PATH", program.parent().unwrap()).args(["-ec", command]).output();
     let said = String::from_utf8(output.as_ref().unwrap().stderr.clone()).unwrap();
-    assert!(output.unwrap().status.success(), "{said}");
+    let is_whole = listed(&said).is_empty() && !said.contains("compares a lost value");
+    assert_eq!(output.unwrap().status.code(), Some(if is_whole { 0 } else { 11 }), "{said}");
+    assert!(is_whole || said.contains("salvaged.db was written"), "{said}");
     fs::rename(member.path("data"), member.path("damaged")).unwrap();
     etcdutl_restore(member, &folder.path("salvaged.db"), &member.path("data"));
     member.start_again();
@@ -66,7 +68,7 @@ fn salvage(value_bytes: usize, damaged: usize, later: fn(&Server)) -> (Keys, Key
 }
 
 fn listed(said: &str) -> Vec<&str> {
-    said.lines().filter_map(|line| line.strip_prefix("warning: lost key: ")).collect()
+    said.lines().filter_map(|line| line.trim_start().strip_prefix("lost key: ")).collect()
 }
 
 #[test]
@@ -86,6 +88,26 @@ fn a_damaged_value_that_a_txn_in_the_log_has_replaced_costs_no_key() {
         block_on(async { connect(&member.endpoint()).await.txn(txn).await.unwrap() });
     });
     assert!(listed(&said).is_empty() && before == after && after["k/030"] == "new", "{said}");
+}
+
+#[test]
+fn a_put_that_keeps_a_lost_value_leaves_its_key_lost() {
+    let (mut before, after, said) = salvage(10_000, 30, |member| {
+        let keep = Some(PutOptions::new().with_ignore_value());
+        block_on(async { connect(&member.endpoint()).await.put("k/030", "", keep).await.unwrap() });
+    });
+    before.remove("k/030");
+    assert!(listed(&said) == ["k/030"] && before == after, "{said}");
+}
+
+#[test]
+fn a_txn_in_the_log_that_compares_a_lost_value_is_named() {
+    let (.., said) = salvage(10_000, 30, |member| {
+        let has_value = Compare::value("k/030", CompareOp::Equal, noise(30, 10_000) + MARK);
+        let txn = Txn::new().when([has_value]).and_then([TxnOp::put("k/then", "v", None)]);
+        block_on(async { connect(&member.endpoint()).await.txn(txn).await.unwrap() });
+    });
+    assert_eq!(said.matches("compares a lost value").count(), 1, "{said}");
 }
 
 #[test]

@@ -374,7 +374,7 @@ fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
     // A start would issue another one.
     fs::remove_file(host.data_dir().join("pki/node.crt")).unwrap();
     let damaged = files(&host.data_dir());
-    for command in ["status", "recover --confirm home", "run"] {
+    for command in ["status", "snapshot save", "snapshot save -", "recover --confirm home", "run"] {
         let output = host.output(&command.split(' ').chain(["--json"]).collect::<Vec<_>>());
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let expected = if command == "run" { "damaged data" } else { "KAT-E0301" };
@@ -383,7 +383,7 @@ fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
     }
     let saved = host.output(&["snapshot", "save", "saved.db"]);
     let said = String::from_utf8_lossy(&saved.stderr);
-    assert!(saved.status.success() && said.contains("lost key: key/5"), "{said}");
+    assert!(saved.status.code() == Some(11) && said.contains("lost key: key/5"), "{said}");
     assert!(files(&host.data_dir()) == damaged, "the salvage has changed a file");
     assert!(host.output(&["config", "print"]).status.success());
 }
