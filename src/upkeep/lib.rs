@@ -45,7 +45,8 @@
 //! - **A repair replaces a store.** A majority confirms the cluster and its history, and no damage
 //!   or dispute is known of the source. The new store is complete and synced, and fits the log.
 //! - **A member deletes its damaged or stale store.** Either the new store is in use, or the new
-//!   store fits only in that space and two other members have an intact store.
+//!   store fits only in that space and two other members have an intact store. Of a stale store,
+//!   another member also has the last write, and none contradicts its recent keys.
 //! - **A member deletes its damaged raft log.** A quorum has removed the member, and the disk has
 //!   no room to keep the log.
 //! - **A snapshot replaces a store and a log.** The sender leads, and no damage or dispute is known

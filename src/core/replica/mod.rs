@@ -82,6 +82,8 @@ pub mod stock;
 mod tests;
 mod tokens;
 mod trust;
+// Compares a stale store with a newer one.
+mod ancestry;
 mod watchdog;
 mod watchers;
 mod workers;

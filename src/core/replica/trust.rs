@@ -130,7 +130,7 @@ impl Replica {
 }
 
 /// Returns the writes of a revision, unless a compaction may have removed some.
-fn writes(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
+pub(super) fn writes(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
     let all = KeyRange { from: Bytes::from_static(&[0]), to: None };
     let changes = reader.history(&all, Revision(revision), 1).ok()?.changes.into_iter();
     let events = changes.filter(|it| it.revision.0 == revision).flat_map(|it| it.events);

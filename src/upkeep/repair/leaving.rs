@@ -17,6 +17,10 @@ use kat_core::replica::Replica;
 use kat_core::replica::repair::Fault;
 use kat_proto::report::{Kind, Report, quoted};
 
+/// The query for what a store has of the writes up to a revision.
+pub const WITNESS_QUERY: &str = "store-witness";
+/// How long a member may take to answer it: it walks its index.
+const WITNESS_WITHIN: Duration = Duration::from_secs(10);
 /// How often a member that could not finish a repair checks that again.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long a member keeps serving after a repair that has failed.
@@ -113,6 +117,12 @@ async fn prepare(
         let what = "no member with an intact store reaches it".to_owned();
         return unable(what, "check its peer URL, and the firewall");
     };
+    if damage.is_stale && !is_continued(repairer, network, replica, others).await {
+        let what = "kat cannot show that the other members have its writes".to_owned();
+        let fix = "free space on its disk, or make the store smaller. Or stop the member, save a \
+                   snapshot of it, and replace it (docs/operations.md)";
+        return unable(what, fix);
+    }
     let own = repairer.clone();
     let prepare = host.blocking(move || {
         let files = if damage.fault == Fault::Log { Files::Member } else { Files::Stores };
@@ -122,4 +132,25 @@ async fn prepare(
         own.write_pending(damage, None)
     });
     prepare.await.unwrap_or_else(|panic| unable(panic.text, "restart it"))
+}
+
+/// Tells whether the other members continue the history of this stale store. After a rollback of
+/// their disks, it can have the only copy of acknowledged writes.
+async fn is_continued(
+    repairer: &Repairer,
+    network: &dyn Network,
+    replica: &Replica,
+    others: &[Surveyed],
+) -> bool {
+    let (revision, commit) = (replica.reader().revision(), replica.status().commit);
+    let mut witnesses = Vec::new();
+    for Surveyed { peer, .. } in others {
+        if peer.state == State::Serving && commit < peer.applied {
+            let answer = network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_WITHIN).await;
+            witnesses.extend(answer.ok().and_then(|it| serde_json::from_value(it).ok()));
+        }
+    }
+    let (is_applied, replica) = (commit <= replica.status().applied, replica.clone());
+    let compare = move || replica.is_continued_by(&witnesses, revision);
+    is_applied && repairer.host().blocking(compare).await.unwrap_or(false)
 }

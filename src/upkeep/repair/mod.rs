@@ -38,6 +38,7 @@ mod sources;
 
 pub use claim::{Lost, claim};
 pub use files::{Damage, Entry, Known};
+pub use leaving::WITNESS_QUERY;
 pub use procedure::{due, on_crash, on_outdated, open};
 pub use repairer::{Declined, REPAIRS_MAX, Reaction, Repairer, Waiter};
 pub use running::{attach, run};

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::operator::Site;
 use super::{etcdutl_restore, run};
+use crate::cluster::replacing::copy;
 use crate::cluster::spreading::cut_logs;
 use crate::process::Folder;
 use crate::server::connect;
@@ -148,4 +149,39 @@ fn a_member_without_room_for_two_stores_gives_up_its_stale_one() {
     site.check_keys();
     assert!(site.cluster[2].http_get("/metrics").unwrap().contains("\nkat_repairs_last_day 0"));
     site.heal();
+}
+
+#[test]
+fn a_member_without_room_keeps_the_writes_that_the_others_have_lost() {
+    let Some(mut site) = Site::start(200, &["--snapshot-count=10", "--snapshot-catchup-entries=2"])
+    else {
+        return;
+    };
+    site.write_junk(30);
+    site.check_keys();
+    for (member, disk) in site.cluster[..2].iter_mut().zip(&site.disks) {
+        member.terminate();
+        copy(&disk.path("data"), &disk.path("old"));
+        member.start_again();
+    }
+    until("a put succeeds", || site.call(async |it| it.put("only", "copy", None).await));
+    site.check_keys();
+    for member in site.cluster.iter_mut().rev() {
+        member.terminate();
+    }
+    for disk in &site.disks[..2] {
+        fs::remove_dir_all(disk.path("data")).unwrap();
+        fs::rename(disk.path("old"), disk.path("data")).unwrap();
+    }
+    // Each election takes the others to a later term.
+    (0..4).for_each(|_| cut_logs(&mut site.cluster[..2]));
+    site.disks[2].fill_up_to(20 << 20);
+    site.cluster[2].spawn_again_with(&[]);
+    site.cluster[2].wait_for("of free space");
+    site.cluster[2].wait_for("history_forked");
+    assert!(!site.cluster[2].log().contains("damaged_store_deleted"));
+    site.cluster.iter_mut().for_each(|member| member.kill());
+    fs::remove_file(site.disks[2].path("foreign")).unwrap();
+    site.cluster[2].start_again_with(&["--force-new-cluster"]);
+    assert_eq!(site.call(async |it| it.get("only", None).await).unwrap().count(), 1);
 }

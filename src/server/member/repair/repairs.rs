@@ -103,6 +103,11 @@ impl Repairs {
         let (replica, transport) = (member.replica().clone(), member.peers().clone());
         self.standby.serves_peers.cancel();
         repair::attach(self, &transport, &replica);
+        let for_peers = replica.clone();
+        transport.queries().register(repair::WITNESS_QUERY, move |revision: i64| {
+            let own = for_peers.clone();
+            async move { Ok(spawn_blocking(move || own.witness(revision)).await.ok().flatten()) }
+        });
         let [repairer, for_status, for_metrics] = [(); 3].map(|()| Repairer::clone(self));
         let reader = replica.reader().clone();
         let set = transport.beacon().statefulset.get().cloned();

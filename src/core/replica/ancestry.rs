@@ -1,0 +1,113 @@
+//! [`Witness`]: compares the history of a stale store with that of a newer one, without a snapshot.
+//!
+//! A compaction removes the writes of old revisions, but not the keys that they have left. So two
+//! stores share a history if they agree on the older one's last write, and on all keys that the
+//! newer one still has from the revisions before it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use crc32c::{crc32c, crc32c_append};
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+use super::replica::Replica;
+use super::trust::writes;
+use crate::store::Reader;
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::mvccpb::KeyValue;
+
+/// The number of revisions whose keys are compared.
+const WINDOW: i64 = 1000;
+
+/// What a store still has of the writes up to a revision.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Witness {
+    /// The checksum of that revision's writes, unless a compaction may have removed some.
+    writes: Option<u32>,
+    /// The revision and the checksum of each key that the last revisions have left.
+    keys: BTreeSet<(i64, u32)>,
+}
+
+impl Witness {
+    fn of(reader: &Reader, revision: i64) -> Option<Witness> {
+        if reader.revision() < revision {
+            return Some(Witness { writes: Some(0), keys: BTreeSet::new() });
+        }
+        let at = RangeRequest {
+            revision: revision.max(reader.compact_revision()),
+            ..RangeRequest::default()
+        };
+        let recent = RangeRequest {
+            key: Bytes::from_static(&[0]),
+            range_end: Bytes::from_static(&[0]),
+            keys_only: true,
+            min_mod_revision: (revision - WINDOW).max(1),
+            max_mod_revision: revision,
+            ..at.clone()
+        };
+        let mut keys = BTreeSet::new();
+        for kv in reader.range(&recent).ok()?.kvs {
+            let kv = match kv.mod_revision == revision {
+                true => {
+                    reader.range(&RangeRequest { key: kv.key, ..at.clone() }).ok()?.kvs.pop()?
+                }
+                false => KeyValue { lease: 0, ..kv },
+            };
+            keys.insert((kv.mod_revision, crc32c(&kv.encode_to_vec())));
+        }
+        let add = |sum, (_, kv): &(bool, KeyValue)| crc32c_append(sum, &kv.encode_to_vec());
+        Some(Witness { writes: writes(reader, revision).map(|it| it.iter().fold(0, add)), keys })
+    }
+
+    /// Tells whether a newer store continues this one, which ends at `revision`; `None` if a
+    /// compaction has removed the evidence.
+    fn is_continued_by(&self, newer: &Witness, revision: i64) -> Option<bool> {
+        if !newer.keys.is_subset(&self.keys) {
+            return Some(false);
+        }
+        let has_last = revision <= 1 || newer.keys.last().is_some_and(|it| it.0 == revision);
+        self.writes.zip(newer.writes).map(|(own, new)| own == new).or(has_last.then_some(true))
+    }
+}
+
+impl Replica {
+    /// Returns what the store has of the writes up to a revision. This blocks.
+    #[doc(hidden)]
+    pub fn witness(&self, revision: i64) -> Option<Witness> {
+        self.read_whole(|reader| Witness::of(reader, revision.max(1))).ok().flatten()
+    }
+
+    /// Tells whether the witnesses of members that are ahead show that they continue this store,
+    /// which ends at `revision`. A contradiction is recorded as a fork. This blocks.
+    #[doc(hidden)]
+    pub fn is_continued_by(&self, newer: &[Witness], revision: i64) -> bool {
+        let Some(own) = self.witness(revision) else { return false };
+        let verdicts = Vec::from_iter(newer.iter().map(|it| own.is_continued_by(it, revision)));
+        if verdicts.contains(&Some(false)) {
+            self.shared().scrubs.set_forked(true);
+        }
+        verdicts.contains(&Some(true)) && !self.is_forked() && self.reader().revision() == revision
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_equal_last_write_without_a_contradiction_shows_a_common_history() {
+        let own = Witness { writes: Some(7), keys: [(8, 1), (9, 2)].into() };
+        for (writes, keys, verdict) in [
+            (Some(7), &[(8, 1), (9, 2)][..], Some(true)),
+            (None, &[(9, 2)], Some(true)),
+            (None, &[(8, 1)], None),
+            (None, &[], None),
+            (Some(6), &[], Some(false)),
+            (Some(7), &[(8, 3), (9, 2)], Some(false)),
+        ] {
+            let newer = Witness { writes, keys: keys.iter().copied().collect() };
+            assert_eq!(own.is_continued_by(&newer, 9), verdict, "{newer:?}");
+        }
+    }
+}
