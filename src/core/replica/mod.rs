@@ -35,6 +35,7 @@
 //!
 //! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
 
+mod ancestry;
 mod applier;
 mod change_check;
 mod changes;
@@ -82,8 +83,6 @@ pub mod stock;
 mod tests;
 mod tokens;
 mod trust;
-// Compares a stale store with a newer one.
-mod ancestry;
 mod watchdog;
 mod watchers;
 mod workers;
