@@ -23,8 +23,9 @@ use kat_upkeep::repair::Reaction;
 /// member has taken one of its entries. A restart before the next election could cause that.
 static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "keep this member stopped, and run kat-agent status. If the others serve writes within a \
-         minute, start it again: it gets the lost entries from them. If they do not, {FORK_ADVICE}"
+        "keep this member stopped, and run `kat-agent status`. If the others serve writes within \
+         a minute, start it again: it gets the lost entries from them. If they do not, \
+         {FORK_ADVICE}"
     )
 });
 
