@@ -67,6 +67,20 @@ fn a_learner_joins_and_is_promoted_by_any_member() {
 }
 
 #[test]
+fn a_learner_is_promoted_as_soon_as_it_is_ready() {
+    for _ in 0..3 {
+        let mut cluster = Cluster::start(Program::Kat, 1, &[]);
+        let (id, builder) = cluster.add(true);
+        block_on(async {
+            let mut voter = connect(&cluster[0].endpoint()).await;
+            let mut learner = builder.spawn();
+            learner.wait_for(READY);
+            voter.member_promote(id).await.unwrap();
+        });
+    }
+}
+
+#[test]
 fn a_removed_member_ends_by_itself() {
     for program in Program::BOTH {
         let mut cluster = Cluster::start(program, 3, &["--strict-reconfig-check=false"]);

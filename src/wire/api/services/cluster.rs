@@ -5,7 +5,7 @@
 //! ones. The quorum and the permissions are checked on arrival, and again when it is proposed.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tonic::{Request, Response, Status};
 
@@ -26,6 +26,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The part of the raft leader's log that a learner needs to be promoted: nine tenths.
 const READY_TENTHS: u64 = 9;
+
+/// The wait for a learner that is not ready. It may serve before the leader has connected to it or
+/// has its acknowledgements, and scripts promote it at once.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The service `Cluster`.
 pub(crate) struct ClusterService {
@@ -109,10 +113,20 @@ impl ClusterService {
         id: u64,
     ) -> Result<Option<Vec<pb::Member>>, Status> {
         self.member.may_administer(credentials).await?;
-        let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
-        self.check_progress(id, &matched)?;
-        let promote = store::Request::MemberPromote(MemberPromote { member: id });
-        self.change(credentials, promote).await.map(Some)
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
+            let promote = store::Request::MemberPromote(MemberPromote { member: id });
+            let outcome = match self.check_progress(id, &matched) {
+                Ok(()) => self.change(credentials, promote).await,
+                Err(why) => Err(why),
+            };
+            let is_early = |why: &Status| why.message() == status::LEARNER_NOT_READY.text();
+            if !outcome.as_ref().is_err_and(is_early) || deadline < Instant::now() {
+                return outcome.map(Some);
+            }
+            tokio::time::sleep(leader::RETRY_AFTER).await;
+        }
     }
 
     /// Refuses a learner that lags behind the raft leader, which is this member.
