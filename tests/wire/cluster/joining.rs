@@ -69,7 +69,7 @@ fn a_learner_joins_and_is_promoted_by_any_member() {
 #[test]
 fn a_learner_is_promoted_as_soon_as_it_is_ready() {
     for _ in 0..3 {
-        let mut cluster = Cluster::start(Program::Kat, 1, &[]);
+        let cluster = Cluster::start(Program::Kat, 1, &[]);
         let (id, builder) = cluster.add(true);
         block_on(async {
             let mut voter = connect(&cluster[0].endpoint()).await;
