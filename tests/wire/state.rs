@@ -33,7 +33,11 @@ macro_rules! everywhere {
         mod $case {$(
             #[test]
             fn $rig() {
-                let case = async { super::$case(&mut super::Rig::$rig().await).await };
+                let case = async {
+                    let mut rig = super::Rig::$rig().await;
+                    super::$case(&mut rig).await;
+                    rig.stop().await;
+                };
                 crate::wait::block_on(Box::pin(case));
             }
         )*}

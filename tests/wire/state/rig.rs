@@ -73,6 +73,14 @@ impl Rig {
         Rig { embedded: None, cluster: Some(cluster), port, proxies, tls, folder }
     }
 
+    /// Stops an embedded member. A dropped one may still be closing RocksDB when the process runs
+    /// that library's static destructors, which aborts the process.
+    pub(super) async fn stop(mut self) {
+        if let Some((_, server)) = self.embedded.take() {
+            server.stop().await.unwrap();
+        }
+    }
+
     /// Returns a new client; that of an embedded member goes through memory.
     pub(super) fn state(&self) -> EtcdStore {
         match &self.embedded {
