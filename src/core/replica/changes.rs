@@ -20,13 +20,16 @@ use super::inbox::Proposal;
 use super::shared::Shared;
 use crate::consensus::{Change, Committed, Core, Role};
 use crate::store::{GRANTS_FORMAT, Membership};
-use kat_proto::ids::{LogIndex, Term};
+use kat_proto::ids::{LogIndex, MemberId, Term};
 
 /// Changes of other members' callers that wait here; one beyond is dropped, and its
 /// member passes it on again.
 const FORWARDED_MAX: usize = 256;
 /// How long the log may take for a change before it is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The time between the end of a member's leadership and its removal. The member still has to pass
+/// on the proposals that followers sent to it, and the removal closes its connections.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// Changes that wait, the first of them perhaps proposed.
 #[derive(Default)]
@@ -38,6 +41,8 @@ pub(super) struct Changes {
     committed: LogIndex,
     /// An index after which no committed entry adds, removes or promotes a member.
     last_change: LogIndex,
+    /// The last other leader, and the time of this member's first commit after it.
+    other_leader: Option<(MemberId, Duration)>,
 }
 
 struct Waiting {
@@ -149,10 +154,16 @@ impl Changes {
 
     /// Proposes the first change, if none is under way.
     pub(super) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
+        let role = core.role();
+        if let Some(leader) = role.leader.filter(|_| !role.is_leader) {
+            self.other_leader = Some((leader, now));
+        } else if !role.commits_own_term {
+            self.other_leader = self.other_leader.map(|(leader, _)| (leader, now));
+        }
         if self.waiting.is_empty() {
             return;
         }
-        let (role, applied) = (core.role(), shared.reader.applied());
+        let applied = shared.reader.applied();
         self.skip_to(applied);
         self.forget_outdated(shared, now);
         self.finishing.take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied());
@@ -176,6 +187,11 @@ impl Changes {
             }
             if next.change == Some(Change::Leave(shared.identity.member)) && hands_over(core, role)
             {
+                return;
+            }
+            let drains =
+                |(id, led)| next.change == Some(Change::Leave(id)) && now < led + DRAIN_TIME;
+            if role.is_leader && self.other_leader.is_some_and(drains) {
                 return;
             }
             let is_taken = match next.change {

@@ -11,7 +11,7 @@ use crate::engine::{Engine as _, Family, Generations as _};
 use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
 use crate::replica::{Clock as _, GENESIS, Options, Part, Parts, Replica, open};
 use kat_proto::etcdserverpb as pb;
-use kat_proto::kat::log::MemberAdd;
+use kat_proto::kat::log::{MemberAdd, MemberRemove};
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// A member whose turns a test runs.
@@ -454,4 +454,22 @@ fn the_wait_for_a_physical_compaction_ends_after_a_snapshot() {
     follower.parts.applier.replace(store);
     follower.parts.applier.maybe_purge();
     assert!(purged.now_or_never().is_some());
+}
+
+#[test]
+fn a_former_leader_has_time_to_pass_on_its_proposals_before_it_is_removed() {
+    let mut member = Stepped::of(3);
+    let replica = member.replica();
+    for kind in [MessageType::MsgHeartbeat, MessageType::MsgTimeoutNow] {
+        let message = Message { r#type: kind.into(), from: 2, to: 1, term: 2, ..<_>::default() };
+        let sent = member.work(vec![Input::Message(message)]);
+        member.work(sent.iter().filter_map(follow).map(Input::Message).collect());
+    }
+    assert!(replica.status().is_leader);
+    let remove = Request::MemberRemove(MemberRemove { member: 2 });
+    let _waiting = replica.submit_change(&store::Caller::default(), remove).unwrap();
+    member.pass(25, follow);
+    assert!(!replica.reader().was_removed(MemberId(2)), "half a second has passed");
+    member.pass(50, follow);
+    assert!(replica.reader().was_removed(MemberId(2)));
 }
