@@ -161,6 +161,8 @@ impl Applier {
     pub(super) fn take_flush_due(&mut self) -> bool {
         let is_due = self.is_flush_due();
         if is_due {
+            let Shared { progress, reader, .. } = &*self.shared;
+            progress.flush_lag.on_requested(self.unflushed as u64, reader.free_bytes());
             (self.unflushed, self.unflushed_entries) = (0, 0);
         }
         is_due

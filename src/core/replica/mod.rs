@@ -48,6 +48,7 @@ mod driver;
 mod failure;
 mod fair;
 pub mod families;
+mod flush_lag;
 mod flusher;
 mod force;
 mod history;

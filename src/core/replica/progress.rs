@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::failure::Unavailable;
+use super::flush_lag::FlushLag;
 use super::stall::Vitals;
 use kat_proto::ids::{LogIndex, Term};
 
@@ -24,7 +25,7 @@ pub(super) struct Progress {
     /// How many wait, so that the applier takes the lock only if there are any.
     waiting: AtomicUsize,
     waiters: Mutex<Waiters>,
-    /// Notified when the term or the status changes, or a purge ends.
+    /// Notified when the term or the status changes, or a purge or a flush ends.
     changed: Notify,
     /// Whether the other work of the member advances.
     pub(super) vitals: Vitals,
@@ -32,6 +33,7 @@ pub(super) struct Progress {
     pub(super) log_holds: Arc<()>,
     /// Whether the log's disk had space to spare at the last flush.
     pub(super) has_spare_disk: AtomicBool,
+    pub(super) flush_lag: FlushLag,
 }
 
 /// The calls that wait, by the entry that each waits for and a number of its own.

@@ -375,7 +375,8 @@ fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher 
     };
     rewrite_tables();
     while flusher.await_turn(flushes) {
-        shared.contain(|| flusher.turn());
+        shared.contain(|| shared.progress.flush_lag.cover(|| flusher.turn()));
+        shared.progress.notify_all();
         rewrite_tables();
     }
     flusher

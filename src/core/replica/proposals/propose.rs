@@ -9,6 +9,7 @@ use tokio::task::yield_now;
 
 use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
+use crate::replica::flush_lag;
 use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
 use crate::tasks::boxed;
@@ -94,7 +95,14 @@ impl Replica {
         }
         let Some(cost) = shared.reader.effort(request) else { return Ok(None) };
         let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
-        Ok(Some(shared.admission.admit(request, cost, progress, &*shared.clock, limit).await?))
+        let ticket = shared.admission.admit(request, cost, progress, &*shared.clock, limit).await?;
+        // The ticket is held, so at most one window of writes goes on after the longest delay.
+        if progress.flush_lag.is_excessive() && matches!(request, Request::Put(_) | Request::Txn(_))
+        {
+            let flushed = progress.until(|| !progress.flush_lag.is_excessive());
+            Box::pin(shared.clock.timeout(flush_lag::DELAY_MAX, flushed)).await;
+        }
+        Ok(Some(ticket))
     }
 
     /// The second half of [`Replica::propose`]. It proposes at once, so that its future is small.

@@ -1,0 +1,63 @@
+//! [`FlushLag`]: delays writes that would fill a small disk before the flusher can free space.
+//!
+//! The flusher lets the log be truncated, and on a tight disk it also rewrites the tables
+//! (`engine/rewrites.rs`). Clients can write faster than that, so the disk could fill with data
+//! that is already deleted. With gigabytes of free space, no write waits.
+//!
+//! Only the writes of this member's clients wait. Entries from other members are never delayed.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The longest delay of an admitted write. It is well below the 5 s timeout of most clients.
+pub(super) const DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// The ratio of the free space to the allowed lag. A rewrite leaves a quarter of that space to the
+/// clients, and each write takes its size in both the log and the store.
+const FREE_PER_LAG_BYTE: u64 = 16;
+
+/// The applied entries for which a flush was requested, and has not ended.
+#[derive(Default)]
+pub(super) struct FlushLag {
+    bytes: AtomicU64,
+    /// The free space of the store's disk at the last request, in bytes.
+    free_bytes: AtomicU64,
+}
+
+impl FlushLag {
+    /// Records that the applier has requested a flush for so many bytes of entries.
+    pub(super) fn on_requested(&self, bytes: u64, free_bytes: u64) {
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Runs a flush, which covers all earlier requests.
+    pub(super) fn cover(&self, flush: impl FnOnce()) {
+        let covered = self.bytes.load(Ordering::Relaxed);
+        flush();
+        self.bytes.fetch_sub(covered, Ordering::Relaxed);
+    }
+
+    /// Returns whether writes must wait for the next flush.
+    pub(super) fn is_excessive(&self) -> bool {
+        let allowed = self.free_bytes.load(Ordering::Relaxed) / FREE_PER_LAG_BYTE;
+        allowed < self.bytes.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_wait_for_the_flush_that_covers_an_excessive_lag() {
+        let lag = FlushLag::default();
+        assert!(!lag.is_excessive());
+        lag.on_requested(12 << 20, 1 << 30);
+        assert!(!lag.is_excessive(), "the disk has room");
+        lag.cover(|| lag.on_requested(2 << 20, 20 << 20));
+        assert!(lag.is_excessive(), "the flush began before that request");
+        lag.cover(|| lag.on_requested(0, 0));
+        assert!(!lag.is_excessive(), "a full disk alone delays no write");
+    }
+}
