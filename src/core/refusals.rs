@@ -111,6 +111,8 @@ pub const NO_SPACE_TO_DEFRAGMENT: Refusal = Refusal(
     Code::ResourceExhausted,
     "the disk has too little space to write the store once more: remove other files on it",
 );
+pub const TOO_DAMAGED_TO_DEFRAGMENT: Refusal =
+    Refusal(Code::DataLoss, "the store is damaged, and is not defragmented: run kat-agent scrub");
 pub const NO_LINKS: Refusal = Refusal(
     Code::FailedPrecondition,
     "no member can join the store of an agent like this: `kat-agent token create` prints the \

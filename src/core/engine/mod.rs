@@ -234,6 +234,12 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// Tells whether a scrub has found a damaged table, so that no table is rewritten.
+    #[doc(hidden)]
+    fn has_damaged_table(&self) -> bool {
+        false
+    }
+
     /// The first panic with its cause.
     #[doc(hidden)]
     fn panic(&self) -> Option<Panic> {

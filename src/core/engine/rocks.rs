@@ -500,6 +500,10 @@ impl Engine for Rocks {
         self.directory.stable.join(SUSPECT).exists()
     }
 
+    fn has_damaged_table(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
     fn panic(&self) -> Option<Panic> {
         self.failure.get()
     }

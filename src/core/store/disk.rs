@@ -88,6 +88,12 @@ impl Reader {
         0 < self.shared().engine.frozen_count()
     }
 
+    /// Tells whether the engine has found a damaged table, which prevents a defragmentation.
+    #[doc(hidden)]
+    pub fn has_damaged_table(&self) -> bool {
+        self.shared().engine.has_damaged_table()
+    }
+
     /// Gives the space of deleted rows back to the file system, which may take long. The engine
     /// writes all other rows once more for that, and those that a snapshot still reads. Returns
     /// false if the disk has too little space.

@@ -72,6 +72,20 @@ fn listed(said: &str) -> Vec<&str> {
 }
 
 #[test]
+fn a_defragmentation_of_a_damaged_store_fails_and_names_the_scrub() {
+    let mut member = Server::kat();
+    put(&member, (0..20).map(|number| (format!("k/{number}"), noise(number, 10_000) + MARK)));
+    member.terminate();
+    member.start_again();
+    flip_marked(&member.path("data")).unwrap();
+    let endpoints = [member.endpoint()];
+    let refusal = block_on(async { connect(&endpoints[0]).await.defragment().await.unwrap_err() });
+    assert!(refusal.to_string().contains("run kat-agent scrub"), "{refusal}");
+    assert_eq!(run("scrub", &endpoints).0, 11);
+    put(&member, [("k/last".to_owned(), "v".to_owned())]);
+}
+
+#[test]
 fn an_only_member_loses_just_the_key_of_a_damaged_large_value() {
     let unflushed = |member: &Server| put(member, [("k/last".to_owned(), "v".to_owned())]);
     let (mut before, after, said) = salvage(10_000, 30, unflushed);

@@ -282,6 +282,9 @@ async fn defragment(member: &Member) -> Result<(), Status> {
         // The engine's own threads do this work, so its duration stands for it.
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
         Meter::current().add(nanos, 0);
+        if member.reader().has_damaged_table() {
+            return Err(refusals::TOO_DAMAGED_TO_DEFRAGMENT.into());
+        }
         if is_done {
             return Ok(());
         }
