@@ -5,11 +5,10 @@
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +16,7 @@ use crate::errors::{Kind, Report};
 use crate::member::{Lock, MEMBER};
 use kat_core::engine::{Damage, engine_failure};
 use kat_core::replica::Replica;
+use kat_core::tasks::spawn_blocking;
 use kat_state::Scope;
 
 /// How long the host's sessions may take to revoke their leases.
@@ -85,11 +85,15 @@ pub(super) async fn close(replica: Replica) {
     if !poll(CLOSE_WITHIN, || replica.is_last_handle()).await {
         tracing::warn!("an open call keeps the store of the stopped member open");
     }
-    // Not on a thread of the host's runtime, whose shutdown would wait for a disk that hangs.
-    let (closing, closed) = oneshot::channel::<()>();
-    let closer = std::thread::Builder::new().name("kat-closer".to_owned());
-    closer.spawn(move || drop((replica, closing))).ok();
-    timeout(CLOSE_WITHIN, closed).await.ok();
+    // The shutdown of the host's runtime waits for this task, because an exit aborts while RocksDB
+    // is closing. The task waits only for a limited time, because the disk may hang.
+    let closing = spawn_blocking(move || {
+        let (closing, closed) = mpsc::channel::<()>();
+        let closer = std::thread::Builder::new().name("kat-closer".to_owned());
+        closer.spawn(move || drop((replica, closing))).ok();
+        closed.recv_timeout(CLOSE_WITHIN).ok();
+    });
+    closing.await.ok();
 }
 
 pub(super) fn task_ended() -> Report {
