@@ -45,12 +45,13 @@ pub(crate) fn paste(status: &str) {
     assert!(output.status.success(), "{status}: {output:?}");
 }
 
+/// Interrupts the commands after 30 s: etcdctl waits for minutes at a member that has exited.
 fn try_paste(status: &str) -> Output {
     let commands = status[status.find("(export ").expect(status)..].lines().next().unwrap();
     let folder = Folder::new();
-    let mut shell = folder.command("/bin/sh");
+    let mut shell = folder.command("/usr/bin/timeout");
     shell.env("PATH", peer("etcdctl").parent().unwrap());
-    shell.args(["-ec", commands]).output().unwrap()
+    shell.args(["30", "/bin/sh", "-ec", commands]).output().unwrap()
 }
 
 /// Restores a snapshot for a member into a new directory, with the flags of the manual.

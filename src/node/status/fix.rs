@@ -4,7 +4,7 @@
 //! flag beside its variable, so the commands get variables, in a subshell.
 
 use super::verdict::Verdict;
-use crate::context::facts::Role;
+use crate::context::facts::{Fault, Role};
 use kat_server::errors::quoted;
 use kat_server::member::status::Row;
 
@@ -16,8 +16,9 @@ pub fn direct(
     of_node: &dyn Fn(bool) -> Option<Vec<(&'static str, String)>>,
 ) {
     let named = |row: &Row| verdict.endpoints.iter().find(|(_, id)| *id == row.member);
-    let serves = |row: &&Row| row.is_up() && row.role != Role::Learner;
-    // `--cluster` would wait for a member that is down, and fail at a learner.
+    let serves =
+        |row: &&Row| row.is_up() && row.role != Role::Learner && row.fault != Some(Fault::Behind);
+    // `--cluster` would wait for a member that is down or behind, and fail at a learner.
     let names_all = !verdict.endpoints.is_empty()
         && (verdict.nodes.iter().any(|row| !serves(&row))
             || verdict.nodes.iter().all(|row| named(row).is_some()));

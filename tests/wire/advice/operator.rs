@@ -11,7 +11,7 @@ use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions};
 use serde_json::Value;
 
 use super::{run, try_paste};
-use crate::cluster::{Cluster, found_on};
+use crate::cluster::{Cluster, READY, found_on};
 use crate::disk::{SmallDisk, noise};
 use crate::process::Folder;
 use crate::server::{Program, Server};
@@ -55,12 +55,15 @@ impl Site {
         Some(site)
     }
 
-    /// Makes a call on the first member that takes a connection.
+    /// Makes a call on the first member that is ready.
     pub(super) fn call<T>(
         &self,
         call: impl AsyncFnOnce(&mut Client) -> Result<T, etcd_client::Error>,
     ) -> Option<T> {
-        let member = self.cluster.iter().find(|it| it.http_get("/version").is_some())?;
+        // A member that still starts accepts the connection, and does not answer.
+        let mut started = self.cluster.iter().filter(|it| it.log().contains(READY));
+        let is_ready = |page: String| page.starts_with("HTTP/1.1 200");
+        let member = started.find(|it| it.http_get("/readyz").is_some_and(is_ready))?;
         block_on(async {
             call(&mut Client::connect([member.endpoint()], None).await.ok()?).await.ok()
         })

@@ -360,3 +360,12 @@ fn a_terminal_gets_whole_words_and_the_commands_on_one_line() {
         assert_eq!(Vec::from_iter(text.lines().filter(|it| it.len() > width)), [commands]);
     }
 }
+
+#[test]
+fn the_commands_leave_out_a_member_that_is_behind() {
+    let mut status = of(vec![with("a", |it| it.store_bytes = 1_700_000_000), voter("b")]);
+    status.endpoints = ["a", "b"].map(|id| (format!("http://{id}:1"), id.to_owned())).into();
+    status.nodes[1].fault = Some(Fault::Behind);
+    direct_fixes(&mut status, &[], &|_| None);
+    assert!(cluster(&status).contains("ETCDCTL_ENDPOINTS=http://a:1 "), "{}", cluster(&status));
+}
