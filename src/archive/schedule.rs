@@ -100,11 +100,13 @@ impl Schedule {
     }
 
     pub(crate) fn on_end(&mut self, failure: Option<&Error>, now: Duration, took: Duration) {
-        self.failure = failure.cloned();
+        let is_first = std::mem::replace(&mut self.failure, failure.cloned()).is_none();
         if failure.is_some() {
             // Short attempts take at most a fifth of the time.
             let pause = match self.was_postponed() {
                 true => POSTPONED_PAUSE,
+                // `shortage.rs` makes more room now, and until then no changes fit either.
+                false if is_first && failure.is_some_and(Error::is_overflow) => Duration::ZERO,
                 false => FAILED_PAUSE_MAX.min(4 * took),
             };
             (self.not_before, self.is_demanded) = (now + pause, true);
@@ -136,6 +138,16 @@ mod tests {
     use kat_proto::report::Report;
 
     use super::*;
+    use crate::error::Fault;
+
+    #[test]
+    fn only_the_first_base_that_overflows_is_repeated_at_once() {
+        let (mut schedule, now) = (Schedule::default(), Duration::from_secs(100));
+        for pauses in [false, true] {
+            schedule.on_end(Some(&Fault::Full.error("it does not fit", "")), now, now);
+            assert_eq!(schedule.is_pausing(now), pauses);
+        }
+    }
 
     #[test]
     fn a_postponed_base_is_reported_as_a_full_disk_and_repeated_after_a_minute() {

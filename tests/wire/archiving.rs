@@ -15,13 +15,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::process::Output;
+use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::cluster::{Cluster, found_on};
 use crate::process::{Folder, peer};
 use crate::server::{Builder, Program, Server};
-use crate::wait::until;
+use crate::wait::{TIMEOUT, within};
 
 /// The value and the lease of each key.
 type Keys = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
@@ -96,11 +97,15 @@ impl Operator {
 
     /// Waits until the archive has all that a member has acknowledged, and returns its status.
     fn settle(&self, member: &Server) -> Value {
+        self.settle_within(TIMEOUT, member)
+    }
+
+    fn settle_within(&self, limit: Duration, member: &Server) -> Value {
         let status = etcdctl(member, "endpoint status -w json");
         let revision =
             serde_json::from_str::<Value>(&status).unwrap()[0]["Status"]["header"]["revision"]
                 .as_i64();
-        until("the archive is up to date", || {
+        within(limit, "the archive is up to date", || {
             let output = self.output(&format!("archive status --json {}", at(member)));
             let status: Value = serde_json::from_slice(&output.stdout).ok()?;
             let is_level =

@@ -7,7 +7,7 @@ use tokio::runtime::Builder;
 use tokio::time::{interval, timeout};
 
 /// How long a test waits for a condition before it fails.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long async code of a test may take: longer than all that goes on as it should.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a condition is looked at.

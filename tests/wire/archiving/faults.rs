@@ -1,6 +1,7 @@
 //! Wrong credentials and keys, a full bucket, and a disk that the archive shares with the store.
 
 use std::fs;
+use std::time::Duration;
 
 use super::bucket::{Bucket, SECRET, USER};
 use super::{Operator, at, etcdctl};
@@ -133,7 +134,8 @@ fn a_local_archive_follows_updates_that_exceed_its_disk() {
                 client.compact(put.header().unwrap().revision(), None).await.unwrap();
             }
         });
-        operator.settle(&member);
+        // The archive may wait 30 s before it deletes, and pauses after a second base has failed.
+        operator.settle_within(Duration::from_secs(120), &member);
     }
     member.wait_for("archive_gave_way");
     drop(member);
