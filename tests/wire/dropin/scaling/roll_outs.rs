@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::{keys, three_with_a_key};
 use crate::dropin::pods::Pods;
-use crate::wait::until;
+use crate::wait::{until, within};
 
 fn await_readiness(pods: &Pods, pod: usize, text: &str) -> String {
     until(text, || Some(pods.readiness(pod)).filter(|it| it.lines().any(|it| it.starts_with(text))))
@@ -43,7 +43,10 @@ fn a_pod_is_not_ready_before_the_leader_reaches_it() {
     let Some((mut pods, _)) = three_with_a_key() else { return };
     pods.stop(2..3);
     pods.misdirect(2, 8);
-    until("it is misdirected", || (0..2).find(|pod| pods.log(*pod).contains("127.0.1.9")));
+    // The members have just logged the stop, and log a failed connection only every 30 s.
+    within(Duration::from_secs(60), "it is misdirected", || {
+        (0..2).find(|pod| pods.log(*pod).contains("127.0.1.9"))
+    });
     pods.start(2);
     await_readiness(&pods, 2, "[-]linearizable_read failed: the raft leader does not reach");
     pods.misdirect(0, 0);
