@@ -89,6 +89,8 @@ pub struct Plan {
     /// Whether a row of a store may change. Otherwise etcd's corruption check runs, and must raise
     /// no alarm.
     pub changes_rows: bool,
+    /// Whether the machines of repairs begin with room for only one store.
+    pub has_small_disks: bool,
     /// Whether members act on their stalls.
     pub acts_on_stalls: bool,
 }
@@ -132,6 +134,7 @@ impl Plan {
             converts: seed % 5 != 2 && seed % 4 == 3,
             audits: false,
             changes_rows: !seed.is_multiple_of(3),
+            has_small_disks: seed % 4 == 1,
             acts_on_stalls: true,
         }
     }

@@ -327,7 +327,7 @@ impl World {
         }
         // The connection of a sender that was replaced since has broken.
         let Some(from) = self.place_of(message.from) else { return };
-        let kept = message.clone();
+        let (kept, database) = (message.clone(), database.filter(|_| !self.refuse_snapshot(at)));
         if database.is_some_and(|stream| self.members[at].deliver_snapshot(message, &stream)) {
             self.snapshots += 1;
         } else {

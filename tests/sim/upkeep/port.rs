@@ -17,7 +17,7 @@ use kat_core::replica::{Engines, Replica, Unusable};
 use kat_proto::etcdserverpb::{HashKvResponse, Member, ResponseHeader};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 use kat_upkeep::messages::{Call, Fetch};
-use kat_upkeep::repair::Repairer;
+use kat_upkeep::repair::{Repairer, WITNESS_QUERY};
 use kat_upkeep::scrub::{DIGEST_QUERY, Scrubs};
 use kat_upkeep::{
     Beacon, Host as _, Network, Responder, SILENCE_MAX, Unanswered, hashes, replacement, states,
@@ -183,11 +183,14 @@ impl Network for Port {
         limit: Duration,
     ) -> Result<Value, Unanswered> {
         let mark = arguments.as_u64().filter(|_| name == DIGEST_QUERY).map(LogIndex);
+        let revision = arguments.as_i64().filter(|_| name == WITNESS_QUERY);
         let own = self.replica().expect("only an open member sends queries").identity().member;
         let serve = move |port: Arc<Port>| async move {
             let open = port.open.get().filter(|it| it.0.identity().member == to);
-            let ((_, scrubs), _) = open.zip(port.url_of(own)).ok_or(ErrorKind::PermissionDenied)?;
-            Ok(mark.map(|mark| json!(scrubs.digest(mark))))
+            let ((replica, scrubs), _) =
+                open.zip(port.url_of(own)).ok_or(ErrorKind::PermissionDenied)?;
+            let witness = revision.map(|revision| json!(replica.witness(revision)));
+            Ok(witness.or(mark.map(|mark| json!(scrubs.digest(mark)))))
         };
         let response = self.request(&self.url_of(to).unwrap_or_default(), limit, serve).await;
         response.map_err(|why| Unanswered::Failed(why.to_string()))?.ok_or(Unanswered::Unsupported)

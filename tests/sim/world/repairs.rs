@@ -80,6 +80,9 @@ impl World {
             let (member, rng) = (&self.members[at], self.rng.fork());
             let machine =
                 Machine::new(url(member.id()), member.clock(), member.volume().clone(), rng);
+            if self.plan.has_small_disks {
+                machine.state().room = Room::OneStore;
+            }
             self.repairs.sites.push(Site { machine, process: None, awake: self.now });
             self.start(at);
         }
@@ -176,6 +179,9 @@ impl World {
                     let voters = member.reader().expect("it runs").voters();
                     self.record.harm.on_close(id, &voters, awake)?;
                     self.repairs.count("closed");
+                    if report.why.is_some_and(|why| why.contains("no room for two stores")) {
+                        self.repairs.count("closed as stale");
+                    }
                     self.members[at].stop();
                 }
             }
@@ -219,6 +225,15 @@ impl World {
         let stream = machine.export(replica);
         process.iter().filter(|_| stream.is_none()).for_each(|process| process.on_withheld(to));
         stream
+    }
+
+    /// Does what the transport does if a snapshot fits only in place of an intact store. Returns
+    /// whether that is the case.
+    pub(super) fn refuse_snapshot(&self, at: usize) -> bool {
+        let site = self.repairs.sites.get(at).filter(|_| !self.repairs.cases.contains_key(&at));
+        let site = site.filter(|site| site.machine.state().room == Room::OneStore);
+        let process = self.members[at].replica().and(site.and_then(|it| it.process.as_ref()));
+        process.inspect(|process| process.repairer().report_stale()).is_some()
     }
 
     /// Does what the panic hook does. Only a disk that was rolled back or lost may cause a panic.
