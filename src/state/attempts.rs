@@ -1,14 +1,15 @@
 //! [`Attempts`]: sends one call to as many endpoints as it takes.
 //!
 //! A call begins at the endpoint that answered last. The next attempt begins when one fails, or
-//! when the running ones are late. No attempt is cancelled before the deadline, and the first
-//! response wins. Neither etcd-client nor tonic repeats a request by itself.
+//! when the running ones are late, and the first response wins. An attempt is cancelled before the
+//! deadline only if its response takes the bandwidth that a faster one needs.
+//! Neither etcd-client nor tonic repeats a request by itself.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{AbortHandle, BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
@@ -17,7 +18,7 @@ use crate::error::{Error, Fault, Obstacle, Result, is_stale_identity};
 use crate::login::Login;
 use crate::route::{Clients, Route};
 use crate::send_once::SendOnce;
-use crate::traffic::Sample;
+use crate::traffic::{OF_ATTEMPT, Sample, Traffic, await_losers};
 
 /// The most logins for one attempt. Each change of a user or a role can outdate a token.
 const LOGINS_MAX: usize = 16;
@@ -54,6 +55,12 @@ pub(crate) struct Attempts<'a> {
     pub(crate) doing: &'a str,
 }
 
+/// The means to observe and to cancel one attempt of a read.
+struct Handle {
+    abort: AbortHandle,
+    traffic: Arc<Traffic>,
+}
+
 impl Attempts<'_> {
     /// Returns the result, and the index of the endpoint at which the next call should begin.
     pub(crate) async fn run(
@@ -65,6 +72,7 @@ impl Attempts<'_> {
         let (mut attempts, mut running) = (FuturesUnordered::new(), vec![0; total]);
         let (mut started, mut next, mut wants_another) = (0, first, true);
         let (mut samples, mut failure) = (self.samples(), None::<Error>);
+        let mut handles = Vec::new();
         let (running_max, usual) = match self.kind {
             Kind::KeepAlive => (2, Duration::ZERO),
             _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
@@ -77,11 +85,22 @@ impl Attempts<'_> {
             let free =
                 (next..next + total).map(|at| at % total).find(|at| running[*at] < running_max);
             if let Some(at) = free.filter(|_| wants_another && may_begin) {
-                attempts.push(self.attempt(&self.routes[at], call).map(move |result| (at, result)));
+                let attempt = self.cancellable_attempt(&self.routes[at], call, &mut handles);
+                attempts.push(attempt.map(move |result| (at, result)));
                 (started, next, running[at]) = (started + 1, (at + 1) % total, running[at] + 1);
             }
-            wants_another = match timeout_at(due, attempts.next()).await {
-                Ok(Some((at, Err(error)))) if is_of_one_endpoint(&error) => {
+            let ended = tokio::select! {
+                biased;
+                ended = timeout_at(due, attempts.next()) => ended,
+                () = self.cancel_losers(&handles) => timeout_at(due, attempts.next()).await,
+            };
+            wants_another = match ended {
+                Ok(Some((at, None))) => {
+                    running[at] -= 1;
+                    (samples, due) = (self.samples(), Instant::now() + interval);
+                    false
+                }
+                Ok(Some((at, Some(Err(error))))) if is_of_one_endpoint(&error) => {
                     if error.maybe_applied() {
                         return (Err(error), (at + 1) % total);
                     }
@@ -91,7 +110,7 @@ impl Attempts<'_> {
                     started <= total
                 }
                 // A misconfigured endpoint must not fail a call that the first one may still serve.
-                Ok(Some((at, Err(error))))
+                Ok(Some((at, Some(Err(error)))))
                     if at != first
                         && running[first] > 0
                         && !matches!(self.kind, Kind::Write(_)) =>
@@ -99,19 +118,50 @@ impl Attempts<'_> {
                     failure = Some(error);
                     false
                 }
-                Ok(Some((at, result))) => return (result, at),
+                Ok(Some((at, Some(result)))) => return (result, at),
                 Ok(None) => return (Err(failure.expect("an attempt ran")), (first + 1) % total),
                 Err(_late) => {
-                    let (now, before) =
-                        (Instant::now(), std::mem::replace(&mut samples, self.samples()));
-                    let left = self.deadline.saturating_duration_since(now);
-                    let delivers = |at: usize| samples[at].is_on_time(before[at], interval, left);
-                    due = now + interval;
-                    !matches!(self.kind, Kind::Read)
-                        || !(0..total).any(|at| running[at] > 0 && delivers(at))
+                    due = Instant::now() + interval;
+                    !self.is_delivered(&running, &mut samples, interval)
                 }
             };
         }
+    }
+
+    /// Returns whether the response to a read is arriving fast enough, and renews the samples.
+    fn is_delivered(
+        &self,
+        running: &[usize],
+        samples: &mut Vec<Sample>,
+        interval: Duration,
+    ) -> bool {
+        let before = std::mem::replace(samples, self.samples());
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        let delivers = |at: usize| samples[at].is_on_time(before[at], interval, left);
+        matches!(self.kind, Kind::Read)
+            && (0..running.len()).any(|at| running[at] > 0 && delivers(at))
+    }
+
+    /// Waits until the responses to a read compete for a link, and cancels all but the fastest.
+    async fn cancel_losers(&self, handles: &[Handle]) {
+        let traffic = Vec::from_iter(handles.iter().map(|handle| &*handle.traffic));
+        for loser in await_losers(&traffic, self.deadline).await {
+            handles[loser].abort.abort();
+        }
+    }
+
+    /// Prepares an attempt, whose result is `None` if it is cancelled. Only a read gets a handle.
+    fn cancellable_attempt<'a>(
+        &'a self,
+        route: &'a Arc<Route>,
+        call: &'a AnyCall<'_>,
+        handles: &mut Vec<Handle>,
+    ) -> BoxFuture<'a, Option<Result<AnyResponse>>> {
+        let ((attempt, abort), traffic) = (abortable(self.attempt(route, call)), Arc::default());
+        if matches!(self.kind, Kind::Read) {
+            handles.push(Handle { abort, traffic: Arc::clone(&traffic) });
+        }
+        OF_ATTEMPT.scope(traffic, attempt).map(Result::ok).boxed()
     }
 
     /// Returns the time after which the running attempts are late.

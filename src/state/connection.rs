@@ -240,6 +240,10 @@ impl Connection {
         doing: &str,
         call: &AnyCall<'_>,
     ) -> Result<AnyResponse> {
+        // Before the deadline is set: with one endpoint, the write would have its whole timeout.
+        if matches!(kind, Kind::Write(_)) {
+            self.probe_endpoints().await;
+        }
         let attempts = Attempts {
             routes: &self.0.endpoints,
             login: self.0.login.as_ref(),
@@ -248,9 +252,6 @@ impl Connection {
             request_timeout: self.0.request_timeout,
             doing,
         };
-        if matches!(kind, Kind::Write(_)) {
-            self.probe_endpoints().await;
-        }
         let first = self.0.current.load(Ordering::Relaxed);
         let ended = closed.run_until_cancelled(attempts.run(first, call)).await;
         let (result, next) = ended.unwrap_or((Err(Error::Closed), first));

@@ -9,6 +9,8 @@ use std::time::Instant;
 use etcd_client::{AuthClient, Client, ConnectOptions, KvClient, LeaseClient};
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::util::BoxCloneSyncService;
@@ -18,7 +20,7 @@ use crate::keep_alive::KeepAliveStreams;
 use crate::login::Login;
 use crate::multiplexer::{Group, Multiplexer};
 use crate::send_once;
-use crate::traffic::Traffic;
+use crate::traffic::{OF_ATTEMPT, Reconnect, Traffic};
 use kat_net::channel::Dialer;
 
 /// A connection with the layers of this crate.
@@ -57,15 +59,16 @@ impl Route {
         dial: Dialer,
         login: Option<Arc<Login>>,
     ) -> Route {
-        let (calls, traffic) = (dial.monitored(), Arc::<Traffic>::default());
-        let metered = client_over(metered(service(calls.clone(), login.clone()), &traffic));
+        let ((calls, reconnect), traffic) = (replaceable(dial.clone()), Arc::<Traffic>::default());
+        let metered =
+            client_over(metered(service(calls.clone(), login.clone()), &traffic, reconnect));
         let leases = dial.monitored();
         Route {
-            lease: client_over(service(leases.clone(), login.clone())).lease_client(),
+            lease: client_over(service(erased(leases.clone()), login.clone())).lease_client(),
             name,
             index,
-            auth: client(&calls).auth_client(),
-            raw: service(dial.monitored(), login.clone()),
+            auth: client_over(calls).auth_client(),
+            raw: service(erased(dial.monitored()), login.clone()),
             traffic,
             watches: [Group::Watches, Group::Views, Group::Resumed, Group::Elections]
                 .map(|it| Multiplexer::new(dial.clone(), it)),
@@ -86,23 +89,45 @@ impl Route {
     }
 }
 
+fn erased(channel: Channel) -> Service {
+    Service::new(channel.map_err(BoxError::from))
+}
+
+/// Returns a connection, and the function that replaces it. The old one closes after its last call.
+fn replaceable(dial: Dialer) -> (Service, Reconnect) {
+    let (current, runtime) = (Arc::new(Mutex::new(dial.monitored())), Handle::try_current());
+    let shared = Arc::clone(&current);
+    let send = move |request| shared.lock().clone().oneshot(request).map_err(BoxError::from);
+    let reconnect = move || {
+        // A channel spawns a task, and the caller's runtime may end before that of the client.
+        let _entered = runtime.as_ref().map(Handle::enter);
+        *current.lock() = dial.monitored();
+    };
+    (Service::new(tower::service_fn(send)), Arc::new(reconnect))
+}
+
 /// Adds the auth token to the requests of a channel, and sends each write at most once.
-fn service(channel: Channel, login: Option<Arc<Login>>) -> Service {
+fn service(channel: Service, login: Option<Arc<Login>>) -> Service {
     let prepare = move |mut request: Request<Body>| {
         if let Some(token) = login.as_deref().and_then(Login::token) {
             request.headers_mut().insert("token", token);
         }
         request.map(send_once::guard)
     };
-    Service::new(channel.map_request(prepare).map_err(BoxError::from))
+    Service::new(channel.map_request(prepare))
 }
 
 /// Counts the responses of a service.
-fn metered(service: Service, traffic: &Arc<Traffic>) -> Service {
+fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Service {
     let traffic = Arc::clone(traffic);
     Service::new(service.map_future(move |response| {
-        let (traffic, began) = (Arc::clone(&traffic), Instant::now());
-        response.map_ok(move |response| response.map(|body| traffic.count(body, began.elapsed())))
+        let (traffic, reconnect, began) = (Arc::clone(&traffic), reconnect.clone(), Instant::now());
+        let of_attempt = OF_ATTEMPT.try_with(Arc::clone).unwrap_or_default();
+        let count = move |body| {
+            let body = of_attempt.count(body, began.elapsed(), None);
+            traffic.count(body, began.elapsed(), Some(reconnect))
+        };
+        response.map_ok(|response| response.map(count))
     }))
 }
 

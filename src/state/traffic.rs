@@ -5,14 +5,30 @@ use std::time::Duration;
 
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
 /// The length of the prefix of a gRPC message: a flag, and the length of the message.
 const PREFIX_BYTES: u64 = 5;
 
-/// The responses to the unary calls of one endpoint.
+/// The most bytes of a cancelled response that a connection may go on receiving. Resetting the
+/// stream does not stop the bytes that are already in the buffers of sockets and proxies.
+const ABANDONED_BYTES_MAX: u64 = 64 << 10;
+
+/// The time between two comparisons of the responses to one read.
+const COMPARE_EVERY: Duration = Duration::from_millis(150);
+
+tokio::task_local! {
+    /// The traffic of the attempt that is being polled.
+    pub(crate) static OF_ATTEMPT: Arc<Traffic>;
+}
+
+/// The responses to the unary calls of one endpoint, or to one attempt.
 #[derive(Default)]
 pub(crate) struct Traffic(Mutex<Sample>);
+
+/// A function that replaces the connection of a cancelled large response.
+pub(crate) type Reconnect = Arc<dyn Fn() + Send + Sync>;
 
 /// The counters of [`Traffic`] at one time.
 #[derive(Clone, Copy, Default)]
@@ -27,6 +43,7 @@ pub(crate) struct Sample {
 /// One response, which counts in [`Traffic`] until it is dropped.
 struct Download {
     traffic: Arc<Traffic>,
+    reconnect: Option<Reconnect>,
     /// `None` before the first chunk.
     missing_bytes: Option<u64>,
 }
@@ -37,9 +54,14 @@ impl Traffic {
     }
 
     /// Counts the body of a response that began `latency` after its request.
-    pub(crate) fn count(self: Arc<Traffic>, body: Body, latency: Duration) -> Body {
+    pub(crate) fn count(
+        self: Arc<Traffic>,
+        body: Body,
+        latency: Duration,
+        reconnect: Option<Reconnect>,
+    ) -> Body {
         self.0.lock().latency = latency;
-        let mut download = Download { traffic: self, missing_bytes: None };
+        let mut download = Download { traffic: self, reconnect, missing_bytes: None };
         Body::new(body.map_frame(move |frame| {
             frame.data_ref().inspect(|chunk| download.on_chunk(chunk));
             frame
@@ -77,5 +99,62 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         self.traffic.0.lock().missing_bytes -= self.missing_bytes.unwrap_or(0);
+        if let Some(reconnect) = &self.reconnect
+            && Some(ABANDONED_BYTES_MAX) < self.missing_bytes
+        {
+            reconnect();
+        }
+    }
+}
+
+/// Waits until the responses to these attempts compete for bandwidth that only one of them can
+/// use in time. Returns the positions of the attempts that should be cancelled.
+pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Vec<usize> {
+    if attempts.len() < 2 {
+        return std::future::pending().await;
+    }
+    let (mut since, mut before) = (Instant::now(), Vec::<(usize, Sample)>::new());
+    loop {
+        let samples = attempts.iter().map(|traffic| traffic.sample()).enumerate();
+        let samples = Vec::from_iter(samples.filter(|(_, sample)| 0 < sample.missing_bytes));
+        let (now, positions) = (Instant::now(), samples.iter().map(|(at, _)| *at));
+        let rivals = samples.iter().zip(&before).map(|((_, now), (_, before))| {
+            (now.missing_bytes, now.received_bytes - before.received_bytes)
+        });
+        if samples.len() < 2 || !positions.clone().eq(before.iter().map(|(at, _)| *at)) {
+            (since, before) = (now, samples);
+        } else if let Some(best) = winner(&Vec::from_iter(rivals), now - since, deadline - now) {
+            return positions.filter(|at| *at != samples[best].0).collect();
+        }
+        sleep(COMPARE_EVERY).await;
+    }
+}
+
+/// Chooses the response that ends first, if it needs the bandwidth of its rivals and is on time
+/// with it. Each rival has its missing bytes, and those that it received during `elapsed`.
+fn winner(rivals: &[(u64, u64)], elapsed: Duration, left: Duration) -> Option<usize> {
+    let micros = |(missing, received): (u64, u64)| {
+        (u128::from(missing) * elapsed.as_micros())
+            .checked_div(received.into())
+            .unwrap_or(u128::MAX)
+    };
+    let best = (0..rivals.len()).min_by_key(|at| micros(rivals[*at]))?;
+    let alone = (rivals[best].0, rivals.iter().map(|(_, received)| received).sum());
+    let left = left.as_micros();
+    (left / 2 < micros(rivals[best]) && micros(alone) <= left).then_some(best)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_wins_only_if_the_bandwidth_of_its_rivals_decides() {
+        let choose = |rivals| winner(rivals, Duration::from_secs(1), Duration::from_secs(6));
+        assert_eq!(choose(&[(1000, 100), (900, 100)]), Some(1));
+        assert_eq!(choose(&[(10, 0), (900, 200)]), Some(1), "the first one hangs");
+        assert_eq!(choose(&[(1000, 100), (200, 100)]), None, "it is early anyway");
+        assert_eq!(choose(&[(2000, 100), (2000, 100)]), None, "it is late anyway");
+        assert_eq!(choose(&[(10, 0), (10, 0)]), None);
     }
 }

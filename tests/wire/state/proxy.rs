@@ -42,6 +42,11 @@ impl Link {
         Arc::new(Link { bytes_per_second, free_at: Mutex::new(Instant::now()) })
     }
 
+    /// Lets no bytes pass for a time.
+    pub(super) fn stall(&self, time: Duration) {
+        *self.free_at.lock() = Instant::now() + time;
+    }
+
     /// Returns the time until so many more bytes have passed.
     fn reserve(&self, bytes: usize) -> Duration {
         let (mut free_at, now) = (self.free_at.lock(), Instant::now());

@@ -39,6 +39,19 @@ async fn a_large_response_has_a_thin_link_to_itself(rig: &mut Rig) {
     assert_eq!(state.list("").await.unwrap().items.len(), 1);
 }
 
+everywhere!(responses_that_begin_together_do_not_compete_for_a_thin_link);
+async fn responses_that_begin_together_do_not_compete_for_a_thin_link(rig: &mut Rig) {
+    let endpoints = Vec::from_iter(rig.addresses().into_iter().cycle().take(3));
+    let options = Options { request_timeout: Duration::from_secs(16), credentials: None };
+    let state = rig.connect_to(&endpoints, options);
+    state.put("a", &vec![0; 1_400_000]).await.unwrap();
+    // The read is sent again during the stall. One response then takes 7 s of the last 11.
+    let link = Link::new(200_000);
+    link.stall(Duration::from_secs(5));
+    rig.proxies.iter().for_each(|proxy| proxy.throttle(Some(&link)));
+    assert!(state.get("a").await.unwrap().is_some());
+}
+
 everywhere!(a_read_leaves_a_link_that_is_too_thin: three_over_tls);
 async fn a_read_leaves_a_link_that_is_too_thin(rig: &mut Rig) {
     let state = three_endpoints(rig);
