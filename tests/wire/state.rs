@@ -24,17 +24,23 @@ macro_rules! contract {
     };
 }
 
-/// Makes three tests of the function with this name.
+/// Makes three tests of the function with this name. A constant with its `Needs` may follow.
 macro_rules! everywhere {
-    ($case:ident) => {
-        everywhere!($case: embedded, three_over_tls, stock_etcd);
+    ($case:ident $(, $needs:ident)?) => {
+        everywhere!($case $(, $needs)?: embedded, three_over_tls, stock_etcd);
     };
     ($case:ident: $($rig:ident),*) => {
+        everywhere!(@ $case, <_>::default(), $($rig),*);
+    };
+    ($case:ident, $needs:ident: $($rig:ident),*) => {
+        everywhere!(@ $case, super::$needs, $($rig),*);
+    };
+    (@ $case:ident, $needs:expr, $($rig:ident),*) => {
         mod $case {$(
             #[test]
             fn $rig() {
                 let case = async {
-                    let mut rig = super::Rig::$rig().await;
+                    let mut rig = super::Rig::$rig($needs).await;
                     super::$case(&mut rig).await;
                     rig.stop().await;
                 };

@@ -71,7 +71,7 @@ async fn a_list_may_take_longer_than_one_request(rig: &mut Rig) {
 #[test]
 fn both_sides_of_tls_are_verified() {
     block_on(async {
-        let rig = Rig::three_over_tls().await;
+        let rig = Rig::three_over_tls(<_>::default()).await;
         let connect = |ca: &str| {
             let tls = TlsFiles::trusted_ca(rig.folder.path(ca));
             EtcdStore::connect_tls(&rig.addresses(), Options::default(), &tls)

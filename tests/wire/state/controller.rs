@@ -1,6 +1,8 @@
 //! A seeded controller with sessions, a leadership and 2,000 watches, behind faulty proxies.
 //!
 //! In each round one endpoint answers within a third of the TTL, and the others fail at random.
+//! In the first round, one round trip to that endpoint takes the whole third. Later, the client may
+//! need a new connection, and the third includes its handshake.
 //! The test measures the memory of its own process. `KAT_SEED` chooses the faults.
 
 use std::time::Duration;
@@ -15,11 +17,12 @@ use super::{Rig, block_on, next};
 use crate::wait::latency;
 
 const TTL_SECONDS: i64 = 9;
+const TTL: Duration = Duration::from_secs(TTL_SECONDS.unsigned_abs());
 const WATCHES: usize = 2_000;
 const KEYS: usize = 100;
-const ROUNDS: usize = 4;
+const ROUNDS: usize = 5;
 
-/// With the previous values, all events together have 280 MB.
+/// With the previous values, all events together have 360 MB.
 const VALUE_BYTES: usize = 20_000;
 
 fn heal(proxy: &Proxy) {
@@ -28,11 +31,11 @@ fn heal(proxy: &Proxy) {
     proxy.throttle(None);
 }
 
-fn disturb(proxies: &[Proxy], random: &mut TestRng) {
-    let answering = random.next_u32() as usize % proxies.len();
+fn disturb(proxies: &[Proxy], answering: usize, is_connected: bool, random: &mut TestRng) {
     for (at, proxy) in proxies.iter().enumerate() {
         heal(proxy);
         match random.next_u32() % 4 {
+            _ if at == answering && is_connected => proxy.delay_responses(TTL / 3),
             // A response on a new TLS connection takes three of these delays.
             fault if at == answering => {
                 proxy.delay_responses(Duration::from_millis(200 + 200 * u64::from(fault)));
@@ -57,7 +60,7 @@ fn a_controller_keeps_its_leases_and_misses_no_event() {
     let seed: u64 = std::env::var("KAT_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4));
     block_on(Box::pin(async {
-        let rig = Rig::three_over_tls().await;
+        let rig = Rig::three_over_tls(<_>::default()).await;
         let (state, mut writer) = (rig.state(), rig.client().await);
         let leader = state.election("/e").campaign("a", TTL_SECONDS).await.unwrap();
         let sessions = try_join_all((0..10).map(|_| state.session(TTL_SECONDS))).await.unwrap();
@@ -70,11 +73,20 @@ fn a_controller_keeps_its_leases_and_misses_no_event() {
             watches.push(state.watch(&format!("{}", at % KEYS), Revision(0)).await.unwrap());
         }
         for round in 0..ROUNDS {
-            disturb(&rig.proxies, &mut random);
+            // The first round takes the client away from the first endpoint.
+            let skipped = usize::from(round == 0);
+            let answering = skipped + random.next_u32() as usize % (rig.proxies.len() - skipped);
+            disturb(&rig.proxies, answering, round == 0, &mut random);
             for (key, revisions) in written.iter_mut().enumerate() {
                 let put = writer.put(key.to_string(), vec![0; VALUE_BYTES], None).await.unwrap();
                 revisions.push(Revision(put.header().unwrap().revision()));
-                latency(Duration::from_secs(TTL_SECONDS.unsigned_abs()) / 100).await;
+                latency(TTL / 100).await;
+            }
+            if round == 0 {
+                // The next round must not cut off a response that has taken a third already.
+                latency(TTL).await;
+                heal(&rig.proxies[answering]);
+                latency(TTL / 3).await;
             }
             assert_held(&format!("round {round}"));
         }

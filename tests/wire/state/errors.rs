@@ -6,11 +6,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use kat::state::{Error, EtcdStore, Fault, Options, StateStore as _, TlsFiles};
 
-use super::proxy::Proxy;
-use super::{FOREVER, Rig, Server, block_on, in_time, store, until_async};
+use super::rig::{Needs, SERIAL};
+use super::{FOREVER, Rig, in_time, until_async};
 use crate::process::Folder;
-use crate::server::EXTRA;
 use crate::tls::certificates::Certificates;
+
+const SMALL_QUOTA: Needs = Needs { tls: false, flags: &["--quota-backend-bytes=1000000"] };
+const TLS: Needs = Needs { tls: true, flags: &[] };
 
 everywhere!(a_lost_session_is_no_mistake_of_the_caller);
 async fn a_lost_session_is_no_mistake_of_the_caller(rig: &mut Rig) {
@@ -52,65 +54,32 @@ async fn an_unanswered_write_is_in_doubt_and_not_repeated(rig: &mut Rig) {
     assert!(!closed.put("b", b"").await.unwrap_err().maybe_applied());
 }
 
-#[test]
-fn a_write_at_the_quota_may_have_been_applied() {
-    for start in [Server::etcd_with, Server::kat_with] {
-        let server = start(&["--quota-backend-bytes=1000000"]);
-        block_on(async {
-            let (state, value) = (store(&server), vec![7; 100_000]);
-            let error =
-                until_async("it is full", async || state.put("a", &value).await.err()).await;
-            assert!(matches!(error, Error::Operator { why: Fault::NoSpace, .. }), "{error}");
-            assert!(error.maybe_applied() && error.to_string().contains("may have been applied"));
-        });
-    }
+everywhere!(a_write_at_the_quota_may_have_been_applied, SMALL_QUOTA);
+async fn a_write_at_the_quota_may_have_been_applied(rig: &mut Rig) {
+    let (state, value) = (rig.state(), vec![7; 100_000]);
+    let error = until_async("it is full", async || state.put("a", &value).await.err()).await;
+    assert!(matches!(error, Error::Operator { why: Fault::NoSpace, .. }), "{error}");
+    assert!(error.maybe_applied() && error.to_string().contains("may have been applied"));
 }
 
+everywhere!(a_view_reports_a_revoked_certificate_but_not_a_short_outage, TLS);
 /// Neither server sends an alert for a revoked certificate.
-#[test]
-fn a_view_reports_a_revoked_certificate_but_not_a_short_outage() {
-    let check = async |start: fn(&[&str]) -> Server| {
-        let folder = Folder::new();
-        let certificates = Certificates::new(folder.path(""));
-        certificates.server(1);
-        certificates.client_with("app", "app", |it| it.serial_number = Some(7u64.into()));
-        certificates.revoke("list.crl", &[]);
-        let file = |flag, name| format!("--{flag}-file={}", folder.path(name).display());
-        let server = start(&[
-            "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
-            &file("cert", "server.pem"),
-            &file("key", "server.key"),
-            &file("trusted-ca", "ca.pem"),
-            &file("client-crl", "list.crl"),
-        ]);
-        let proxy = Proxy::to_port(server.port(EXTRA)).await;
-        let tls = TlsFiles::trusted_ca(folder.path("ca.pem"));
-        let tls = tls.identity(folder.path("app.pem"), folder.path("app.key"));
-        let endpoints = [proxy.endpoint.replace("http", "https")];
-        let state = EtcdStore::connect_tls(&endpoints, Options::default(), &tls).unwrap();
-        let view = state.view("").await.unwrap();
-        certificates.revoke("list.crl", &[7]);
-        proxy.cut();
-        proxy.restore();
-        let is_named = |error: &Error| error.to_string().contains("client certificate");
-        until_async("the status names it", async || view.status().err().filter(is_named)).await;
-        assert!(view.list().is_ok(), "a proxy whose server restarts looks the same");
-        until_async("the view fails", async || view.list().err().filter(is_named)).await;
-        assert!(!state.put("a", b"").await.unwrap_err().maybe_applied());
-    };
-    block_on(check(Server::etcd_with));
-    block_on(check(Server::kat_with));
+async fn a_view_reports_a_revoked_certificate_but_not_a_short_outage(rig: &mut Rig) {
+    let state = rig.connect(Options::default());
+    let view = state.view("").await.unwrap();
+    rig.certificates.as_ref().unwrap().revoke("list.crl", &[SERIAL]);
+    rig.disconnect();
+    let is_named = |error: &Error| error.to_string().contains("client certificate");
+    until_async("the status names it", async || view.status().err().filter(is_named)).await;
+    assert!(view.list().is_ok(), "a proxy whose server restarts looks the same");
+    until_async("the view fails", async || view.list().err().filter(is_named)).await;
+    assert!(!state.put("a", b"").await.unwrap_err().maybe_applied());
 }
 
-#[test]
-fn a_refused_certificate_is_named_until_it_is_renewed() {
-    let [ours, theirs] = [(); 2].map(|()| Folder::new());
-    for folder in [&ours, &theirs] {
-        let certificates = Certificates::new(folder.path(""));
-        certificates.server(1);
-        certificates.client("app");
-    }
-    let file = |flag, name| format!("--{flag}-file={}", ours.path(name).display());
+everywhere!(a_refused_certificate_is_named_until_it_is_renewed, TLS);
+async fn a_refused_certificate_is_named_until_it_is_renewed(rig: &mut Rig) {
+    let (ours, theirs) = (&rig.folder, &Folder::new());
+    Certificates::new(theirs.path("")).client("app");
     let install = |from: &Folder| {
         fs::copy(from.path("app.pem"), ours.path("used.pem")).unwrap();
         fs::copy(from.path("app.key"), ours.path("used.key")).unwrap();
@@ -121,36 +90,22 @@ fn a_refused_certificate_is_named_until_it_is_renewed() {
             "{error}"
         );
     };
-    for start in [Server::etcd_with, Server::kat_with] {
-        let server = start(&[
-            "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
-            &file("cert", "server.pem"),
-            &file("key", "server.key"),
-            &file("trusted-ca", "ca.pem"),
-        ]);
-        block_on(async {
-            let proxy = Proxy::to_port(server.port(EXTRA)).await;
-            let endpoints = [proxy.endpoint.replace("http", "https")];
-            let connect =
-                |tls| EtcdStore::connect_tls(&endpoints, Options::default(), &tls).unwrap();
-            let tls = TlsFiles::trusted_ca(ours.path("ca.pem"));
-            let anonymous = connect(tls.clone());
-            for refused in join_all((0..5).map(|_| anonymous.put("a", b""))).await {
-                assert_named(refused.unwrap_err());
-            }
-
-            install(&ours);
-            let state = connect(tls.identity(ours.path("used.pem"), ours.path("used.key")));
-            let mut view = state.view("").await.unwrap();
-            view.changed().await.unwrap();
-            install(&theirs);
-            proxy.cut();
-            proxy.restore();
-            assert_named(in_time("the view fails", view.changed()).await.unwrap_err());
-            assert_named(view.list().unwrap_err());
-            store(&server).put("a", b"").await.unwrap();
-            install(&ours);
-            assert_eq!(in_time("the view recovers", view.changed()).await.unwrap().len(), 1);
-        });
+    let connect = |tls| EtcdStore::connect_tls(&rig.addresses(), Options::default(), &tls).unwrap();
+    let tls = TlsFiles::trusted_ca(ours.path("ca.pem"));
+    let anonymous = connect(tls.clone());
+    for refused in join_all((0..5).map(|_| anonymous.put("a", b""))).await {
+        assert_named(refused.unwrap_err());
     }
+
+    install(ours);
+    let state = connect(tls.identity(ours.path("used.pem"), ours.path("used.key")));
+    let mut view = state.view("").await.unwrap();
+    view.changed().await.unwrap();
+    install(theirs);
+    rig.disconnect();
+    assert_named(in_time("the view fails", view.changed()).await.unwrap_err());
+    assert_named(view.list().unwrap_err());
+    rig.client().await.put("a", "", None).await.unwrap();
+    install(ours);
+    assert_eq!(in_time("the view recovers", view.changed()).await.unwrap().len(), 1);
 }

@@ -16,8 +16,19 @@ use crate::server::{CLIENT, EXTRA, Program, Server, connect};
 use crate::tls::certificates::Certificates;
 use crate::wait::{in_time, until_async};
 
-/// The limit that proxies commonly announce.
-const STREAM_LIMIT: &str = "--max-concurrent-streams=100";
+/// The limit of streams is one that proxies commonly announce.
+const FLAGS: [&str; 2] = ["--max-concurrent-streams=100", "--bcrypt-cost=4"];
+
+/// The serial number of the client certificate `app`.
+pub(super) const SERIAL: u64 = 7;
+
+/// The settings that a case needs on every kind of store.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Needs {
+    /// Whether the proxies lead to a port that demands client certificates.
+    pub(super) tls: bool,
+    pub(super) flags: &'static [&'static str],
+}
 
 pub(super) struct Rig {
     embedded: Option<(Builder, embed::Server)>,
@@ -26,51 +37,46 @@ pub(super) struct Rig {
     port: u16,
     /// The ways from the clients under test to each member.
     pub(super) proxies: Vec<Proxy>,
-    tls: Option<TlsFiles>,
+    /// The issuer of the files in `folder`, if the proxies carry TLS.
+    pub(super) certificates: Option<Certificates>,
     pub(super) folder: Folder,
 }
 
 impl Rig {
-    pub(super) async fn embedded() -> Rig {
-        let (folder, [port, peer]) = (Folder::new(), free_ports());
-        let builder = embed::Server::builder("a", folder.path("data"))
-            .client_urls([format!("http://127.0.0.1:{port}")])
-            .peer_urls([format!("http://127.0.0.1:{peer}")])
-            .etcd_flag("max-concurrent-streams", "100")
-            .etcd_flag("bcrypt-cost", "4");
-        let (embedded, proxies) = (Some(serve(builder).await), vec![Proxy::to_port(port).await]);
-        Rig { embedded, cluster: None, port, proxies, tls: None, folder }
+    pub(super) async fn embedded(needs: Needs) -> Rig {
+        let (folder, [port, peer, secure]) = (Folder::new(), free_ports());
+        let (flags, certificates) = prepare(needs, &folder);
+        let url = format!("http://127.0.0.1:{port}");
+        let mut builder = embed::Server::builder("a", folder.path("data"))
+            .client_urls([url.clone()])
+            .peer_urls([format!("http://127.0.0.1:{peer}")]);
+        for (name, value) in flags.iter().filter_map(|flag| flag.split_once('=')) {
+            let value = value.replace("CLIENT_URL", &url).replace(":EXTRA", &format!(":{secure}"));
+            builder = builder.etcd_flag(name, value);
+        }
+        let proxies = vec![Proxy::to_port(if needs.tls { secure } else { port }).await];
+        let embedded = Some(serve(builder).await);
+        Rig { embedded, cluster: None, port, proxies, certificates, folder }
     }
 
-    pub(super) async fn stock_etcd() -> Rig {
-        let cluster = Cluster::start(Program::Etcd, 1, &["--bcrypt-cost=4", STREAM_LIMIT]);
-        Rig::of(cluster, CLIENT, None, Folder::new()).await
+    pub(super) async fn stock_etcd(needs: Needs) -> Rig {
+        Rig::of(Program::Etcd, 1, needs).await
     }
 
-    pub(super) async fn three_over_tls() -> Rig {
+    pub(super) async fn three_over_tls(needs: Needs) -> Rig {
+        Rig::of(Program::Kat, 3, Needs { tls: true, ..needs }).await
+    }
+
+    async fn of(program: Program, size: usize, needs: Needs) -> Rig {
         let folder = Folder::new();
-        let certificates = Certificates::new(folder.path(""));
-        certificates.server(1);
-        certificates.client("app");
-        let file = |flag, name| format!("--{flag}-file={}", folder.path(name).display());
-        let flags = [
-            "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA",
-            "--bcrypt-cost=4",
-            STREAM_LIMIT,
-            &file("cert", "server.pem"),
-            &file("key", "server.key"),
-            &file("trusted-ca", "ca.pem"),
-        ];
-        let members = found_on((0..3).map(|_| Server::builder(Program::Kat)).collect(), &flags);
-        let tls = TlsFiles::trusted_ca(folder.path("ca.pem"));
-        let tls = tls.identity(folder.path("app.pem"), folder.path("app.key"));
-        Rig::of(Cluster::found(Program::Kat, &members), EXTRA, Some(tls), folder).await
-    }
-
-    async fn of(cluster: Cluster, listener: usize, tls: Option<TlsFiles>, folder: Folder) -> Rig {
+        let (flags, certificates) = prepare(needs, &folder);
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        let members = found_on((0..size).map(|_| Server::builder(program)).collect(), &flags);
+        let cluster = Cluster::found(program, &members);
+        let listener = if needs.tls { EXTRA } else { CLIENT };
         let proxies = cluster.iter().map(|it| Proxy::to_port(it.port(listener)));
         let (proxies, port) = (futures::future::join_all(proxies).await, cluster[0].port(CLIENT));
-        Rig { embedded: None, cluster: Some(cluster), port, proxies, tls, folder }
+        Rig { embedded: None, cluster: Some(cluster), port, proxies, certificates, folder }
     }
 
     /// Stops an embedded member. A dropped one may still be closing RocksDB when the process runs
@@ -95,10 +101,18 @@ impl Rig {
     }
 
     pub(super) fn connect_to(&self, endpoints: &[String], options: Options) -> EtcdStore {
-        match &self.tls {
-            Some(tls) => EtcdStore::connect_tls(endpoints, options, tls).unwrap(),
+        let tls = TlsFiles::trusted_ca(self.folder.path("ca.pem"));
+        let tls = tls.identity(self.folder.path("app.pem"), self.folder.path("app.key"));
+        match self.certificates {
+            Some(_) => EtcdStore::connect_tls(endpoints, options, &tls).unwrap(),
             None => EtcdStore::connect(endpoints, options).unwrap(),
         }
+    }
+
+    /// Closes the connections through all proxies. New ones work.
+    pub(super) fn disconnect(&self) {
+        self.proxies.iter().for_each(Proxy::cut);
+        self.proxies.iter().for_each(Proxy::restore);
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
@@ -154,6 +168,27 @@ impl Rig {
         }
         cluster.iter_mut().for_each(|member| drop(member.wait_for(READY)));
     }
+}
+
+/// Returns the flags of the members, and the issuer of the certificates that they name.
+fn prepare(needs: Needs, folder: &Folder) -> (Vec<String>, Option<Certificates>) {
+    let mut flags = Vec::from_iter(FLAGS.iter().chain(needs.flags).map(ToString::to_string));
+    if !needs.tls {
+        return (flags, None);
+    }
+    let certificates = Certificates::new(folder.path(""));
+    certificates.server(1);
+    certificates.client_with("app", "app", |it| it.serial_number = Some(SERIAL.into()));
+    certificates.revoke("list.crl", &[]);
+    let file = |flag, name| format!("--{flag}-file={}", folder.path(name).display());
+    flags.extend([
+        "--listen-client-urls=CLIENT_URL,https://127.0.0.1:EXTRA".to_owned(),
+        file("cert", "server.pem"),
+        file("key", "server.key"),
+        file("trusted-ca", "ca.pem"),
+        file("client-crl", "list.crl"),
+    ]);
+    (flags, Some(certificates))
 }
 
 async fn serve(builder: Builder) -> (Builder, embed::Server) {
