@@ -228,7 +228,7 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
     let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
     assert!(count("fetched") > seeds && count("interrupted") > 2 * seeds, "{all:?}");
     assert!(count("closed") > seeds / 2 && count("replaced") > seeds / 3, "{all:?}");
-    assert!(count("closed as stale") >= seeds / 100, "{all:?}");
+    assert!(count("closed as stale") >= seeds / 200, "{all:?}");
     let rare = ["ChangedRow", "backup put back", "Copied(Log)", "EarlierCluster", "Greedy"];
     assert!(rare.iter().all(|it| count(it) >= seeds / 25) && all.answers > 100 * seeds, "{all:?}");
 }

@@ -122,7 +122,7 @@ impl Builder {
         self.tls("peer-", tls)
     }
 
-    /// Sets the size at which the store refuses writes; 2 GiB by default.
+    /// Sets the size at which the store refuses writes on its client URLs; 2 GiB by default.
     pub fn quota_bytes(self, bytes: u64) -> Builder {
         self.etcd_flag("quota-backend-bytes", bytes.to_string())
     }

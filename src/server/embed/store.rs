@@ -38,7 +38,7 @@ pub struct Options {
     /// Where etcd clients of other processes are served, without TLS or accounts; nowhere by
     /// default.
     pub listen: Option<SocketAddr>,
-    /// The largest size of the store in bytes; 0 is etcd's default, 2 GiB.
+    /// The size in bytes at which the store refuses writes on its port; 0 is 2 GiB, as in etcd.
     pub quota_bytes: i64,
     /// For how long old versions of keys are kept; forever by default.
     pub keep_history: Option<Duration>,

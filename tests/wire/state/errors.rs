@@ -56,7 +56,8 @@ async fn an_unanswered_write_is_in_doubt_and_not_repeated(rig: &mut Rig) {
 
 everywhere!(a_write_at_the_quota_may_have_been_applied, SMALL_QUOTA);
 async fn a_write_at_the_quota_may_have_been_applied(rig: &mut Rig) {
-    let (state, value) = (rig.state(), vec![7; 100_000]);
+    // The quota does not apply to the host of an embedded member, so the client uses a port.
+    let (state, value) = (rig.connect(Options::default()), vec![7; 100_000]);
     let error = until_async("it is full", async || state.put("a", &value).await.err()).await;
     assert!(matches!(error, Error::Operator { why: Fault::NoSpace, .. }), "{error}");
     assert!(error.maybe_applied() && error.to_string().contains("may have been applied"));
