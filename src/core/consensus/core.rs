@@ -18,12 +18,10 @@ use raft::{GetEntriesContext, RawNode, Ready, SnapshotStatus, StateRole, Storage
 
 use super::appends::join;
 use super::change::Change;
-use super::codec;
 use super::committed::Committed;
 use super::departure::Departure;
 use super::durable_commit::DurableCommit;
 use super::fetch::Fetched;
-use super::follower_reads;
 use super::followers::{Followers, is_late, receives_store, stranded};
 use super::forks::Fork;
 use super::log::Log;
@@ -36,6 +34,7 @@ use super::stock_reads::{self, StockReads};
 use super::succession::{advance, hurry, successor};
 use super::turn::{ReadReady, Role, Turn, parse_round};
 use super::write::{LogWrite, Persisted, Restore, waits_for_disk};
+use super::{codec, fetched_store, follower_reads};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
@@ -210,6 +209,7 @@ impl Core {
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
         }
+        self.messages.extend(fetched_store::acknowledge(&self.node.raft, &message));
         if let Some(answer) = follower_reads::answer(&self.node.raft, &message) {
             return self.messages.push(answer);
         }

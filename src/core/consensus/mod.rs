@@ -65,6 +65,7 @@ mod core;
 mod departure;
 mod durable_commit;
 mod fetch;
+mod fetched_store;
 mod follower_reads;
 mod followers;
 mod forks;

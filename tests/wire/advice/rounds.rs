@@ -131,8 +131,8 @@ fn a_member_without_room_for_two_stores_gives_up_its_stale_one() {
     site.write_junk(40);
     site.check_keys();
     site.cluster[2].terminate();
-    // The snapshot needs 28 MiB, and the stale store has 42.
-    site.disks[2].fill_up_to(20 << 20);
+    // The snapshot needs 28 MiB, and the stale store has 42. No second snapshot fits afterwards.
+    site.disks[2].fill_up_to(6 << 20);
     until("half of the keys are deleted", || site.shrink());
     cut_logs(&mut site.cluster[..2]);
 
@@ -145,8 +145,9 @@ fn a_member_without_room_for_two_stores_gives_up_its_stale_one() {
     assert!(!without.log().contains("repair_started"));
 
     site.cluster[2].start_again();
-    assert!(site.cluster[2].log().contains("damaged_store_deleted"));
+    site.write_junk(1);
     site.check_keys();
+    assert_eq!(site.cluster[2].log().matches("damaged_store_deleted").count(), 1);
     assert!(site.cluster[2].http_get("/metrics").unwrap().contains("\nkat_repairs_last_day 0"));
     site.heal();
 }

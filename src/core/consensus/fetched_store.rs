@@ -1,0 +1,26 @@
+//! Reports to the leader a store that this follower has fetched outside raft, in a repair.
+//!
+//! The leader still knows the old end of the follower's log. If it has truncated its own log since,
+//! it offers only snapshots, and the follower's disk may have no room for a second store.
+
+use raft::Raft;
+
+use super::log::Log;
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// Acknowledges the entry before the first one of the log, if a heartbeat shows that the leader
+/// does not know of it. An entry of the leader's own term is in the leader's log too, and so are
+/// all before it (raft paper §5.3). The leader of a later term probes for the match by itself.
+pub(super) fn acknowledge(raft: &Raft<Log>, message: &Message) -> Option<Message> {
+    (message.r#type() == MessageType::MsgHeartbeat && message.term == raft.term).then_some(())?;
+    let (log, &Message { from, term, commit, .. }) = (&raft.raft_log, message);
+    let index = log.first_index() - 1;
+    (commit < index && index <= log.persisted && log.match_term(index, term)).then(|| Message {
+        r#type: MessageType::MsgAppendResponse.into(),
+        from: raft.id,
+        to: from,
+        term,
+        index,
+        ..Message::default()
+    })
+}
