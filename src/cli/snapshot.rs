@@ -40,10 +40,11 @@ const SAVE: &str = "Examples:
   gzip -k home.db                          compress it, once it is saved and verified
   kat-agent snapshot save etcd.db --endpoints 127.0.0.1:2379   of a drop-in or embedded member
 
-From a pod of the chart. Use all three lines: kubectl can cut its output short and exit with 0.
-  until sleep 1 && gzip -t kat.part 2>/dev/null; do echo || break; done |
-    kubectl exec -i kat-0 -- kat-agent snapshot save --transfer >kat.part &&
-    gzip -t kat.part && mv kat.part kat.db.gz
+From a pod of the chart. Use all four lines: kubectl can cut its output short and exit with 0.
+  PART=$(mktemp kat.XXXXXX) &&
+    until sleep 1 && gzip -t $PART 2>/dev/null; do echo || break; done |
+    kubectl exec -i kat-0 -- kat-agent snapshot save --transfer >$PART &&
+    gzip -t $PART && mv $PART kat.db.gz || { rm $PART; false; }
 ";
 
 const MAY_BE_CUT: &str = "warning: kubectl exec can cut this snapshot short and still exit with 0\n\

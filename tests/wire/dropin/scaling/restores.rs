@@ -85,7 +85,11 @@ fn the_backup_of_the_manual_crosses_a_slow_link_and_only_a_whole_one_replaces_th
     assert!(is_saved);
     pods.etcdctl(0, "put /b 2");
     assert_eq!(back_up(&pods, BROKEN_LINK), (false, whole.clone()));
-    fs::rename(pods.folder.path("kat.part"), pods.folder.path("cut.gz")).unwrap();
+    fs::write(pods.folder.path("cut.gz"), &whole[..whole.len() - 1]).unwrap();
+    // A second run begins and ends while the first one stalls.
+    let second = format!("kubectl() {{ cat kat.db.gz; }}\n{command}");
+    let stalled = format!("kubectl() {{ ({second}); echo late; }}");
+    assert_eq!(back_up(&pods, &stalled), (false, whole.clone()));
     pods.lose_volume(0);
     assert_eq!(back_up(&pods, LOST_EXIT_CODE), (false, whole));
 
