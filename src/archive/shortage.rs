@@ -152,8 +152,8 @@ fn lack(reserve: u64, missing: u64) -> Error {
     let (reserve, missing) = (size(reserve), size(missing + missing / 8));
     let what = format!("the archive pauses: its disk keeps {reserve} for the store");
     let fix = format!(
-        "free {missing} on that disk, for example by deleting old timelines; or move the archive \
-         to another disk or a bucket"
+        "free {missing} on that disk, where the status names any unused files; or move the \
+         archive to another disk or a bucket"
     );
     Fault::Full.error(what, fix)
 }

@@ -102,6 +102,9 @@ fn a_forced_new_cluster_begins_a_timeline_and_an_empty_one_is_refused() {
     etcdctl(&members[0], "put a new");
     let second = operator.settle(&members[0]);
     assert_eq!(second["others"][0]["timeline"], first["summary"]["timeline"]);
+    let status = operator.run(&format!("status {}", at(&members[0])));
+    let old = first["summary"]["timeline"].as_str().unwrap();
+    assert!(status.contains(&format!("/archive/{old} (")), "{status}");
     members[0].kill();
     for (flags, file, value) in [("", "new.db", "new"), ("--timeline 1", "old.db", "old")] {
         operator.run(&format!("archive restore {flags} --to {file}"));

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::member::status::{Health, Notes};
+use crate::member::status::{Health, Notes, UNTIL_DELETED};
 use kat_archive::{Check, Error, Fault, Summary, now_millis, short_time};
-use kat_proto::units::duration;
+use kat_proto::units::{duration, size};
 use kat_wire::api::Gauge;
 
 /// A shorter lag is no problem: one failed upload must not raise an alert.
@@ -83,6 +83,10 @@ impl Standing {
         notes.fact("archive", self);
         if let Some(line) = self.line() {
             notes.line("Archive", line);
+        }
+        for Summary { timeline, bytes, .. } in &self.others {
+            let (url, size) = (&self.url, size(*bytes));
+            notes.line("Kept", format!("timeline {url}/{timeline} ({size}) until {UNTIL_DELETED}"));
         }
         let (is_behind, behind) =
             (self.behind_seconds > BEHIND_SECONDS_MAX, duration(self.behind_seconds));
