@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::errors::{Kind, Report, disk};
+use crate::errors::{Kind, Report, disk, quoted};
 use crate::member::{IMPORT, LOG, MEMBER, WAL, is_mount_point, marker, pin_existing};
 use kat_core::engine::free_bytes;
 use kat_core::engine::pinned::{self, Pin};
@@ -133,7 +133,13 @@ pub(super) fn require_space(path: &Path, needed: u64) -> Result<(), Report> {
     if free >= needed {
         return Ok(());
     }
+    let mut fix = "nothing was changed: free space there, and try again".to_owned();
+    // No status can name the stores that restores have replaced, because the member is down.
+    let beside = path.with_file_name("").read_dir().into_iter().flatten().flatten();
+    for old in beside.filter(|it| it.file_name().to_string_lossy().starts_with("member-old-")) {
+        fix += &format!("; you can move the earlier store {} to another disk", quoted(&old.path()));
+    }
     let (path, needed, free) = (path.display(), size(needed), size(free));
     let what = format!("{path} needs {needed} of free space, and has {free}");
-    Err(Kind::NO_SPACE.report(what, "nothing was changed: free space there, and try again"))
+    Err(Kind::NO_SPACE.report(what, fix))
 }

@@ -136,6 +136,9 @@ impl Site {
             println!("m{at}: {last}");
             assert!(last.contains("free space"), "{last}");
             fs::remove_file(self.disks[at].path("foreign")).ok();
+            for named in last.split("move the earlier store ").skip(1) {
+                fs::remove_dir_all(named.split(' ').next().unwrap()).unwrap();
+            }
             self.cluster[at].spawn_again_with(&[]);
         }
     }

@@ -80,6 +80,10 @@ fn fill_quota(site: &Site) {
 
 /// Restores a snapshot as the manual says, which keeps the old data beside the new.
 fn restore(site: &mut Site, round: usize) {
+    // Without the old data, a disk must hold two copies and a margin. These keys have 32 MiB.
+    if 128 < site.junk.len() {
+        until("half of the keys are deleted", || site.shrink());
+    }
     let file = site.folder.path(&format!("{round}.db"));
     let saved = run(&format!("snapshot save {}", file.display()), &[site.cluster[0].endpoint()]);
     assert_eq!(saved.0, 0, "{saved:?}");
@@ -120,6 +124,17 @@ fn abandon_maintenance(site: &Site, rng: &mut Rng) {
             timeout(limit, work).await.ok()?.ok()
         });
     }
+}
+
+#[test]
+fn a_restored_member_without_room_names_the_earlier_store() {
+    let Some(mut site) = Site::start(100, &[]) else { return };
+    site.write_junk(20);
+    site.check_keys();
+    restore(&mut site, 0);
+    assert!(!site.cluster[0].end().success());
+    assert!(site.cluster[0].log().contains("member-old-0"));
+    site.heal();
 }
 
 #[test]
