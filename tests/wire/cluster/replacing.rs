@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 
-use super::{Cluster, READY, found_on};
+use super::{Cluster, READY, found_on, refusal};
 use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
@@ -381,6 +381,8 @@ fn two_empty_members_of_three_wait_and_never_form_a_cluster() {
         assert!(!member.wait_for("have no raft leader").contains(READY));
         assert!(member.http_get("/livez").unwrap().starts_with("HTTP/1.1 200"));
         assert!(member.http_get("/readyz").unwrap().starts_with("HTTP/1.1 503"));
+        let read = block_on(async { connect(&member.endpoint()).await.get("key", None).await });
+        assert_eq!(refusal(read), "Unavailable: the member is being repaired");
         assert!(!data(member).join("member").exists());
     }
     mount(&mut cluster[1]);

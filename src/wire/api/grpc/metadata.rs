@@ -119,7 +119,7 @@ impl<'a> Metadata<'a> {
 }
 
 /// Whether a content type is `application/grpc`, which a codec or parameters may follow.
-fn is_grpc(content_type: &[u8]) -> bool {
+pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
     let rest = content_type.strip_prefix(b"application/grpc");
     matches!(rest, Some([] | [b'+' | b';', ..]))
 }

@@ -1,15 +1,18 @@
 //! The routes on the client and metrics ports of a member that is closed for a repair.
 //!
 //! The checks that supervisors use for liveness pass, so that none kills a repair that is not
-//! stuck. Everything else is refused with 503, which gRPC clients take for `Unavailable`.
+//! stuck. A gRPC call fails with `Unavailable`, and any other request with 503.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
-use http::{StatusCode, Uri};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, StatusCode, Uri};
+use tonic::Status;
 
+use crate::api::grpc::metadata::is_grpc;
 use crate::net::respond::{PLAIN, refuse, respond};
 use crate::transport::UNDER_REPAIR;
 use kat_upkeep::Beacon;
@@ -35,6 +38,14 @@ pub fn standby_routes(
         }
         unavailable(r#"{"health":"false","reason":"REPAIR"}"#)
     };
+    let fallback = async move |headers: HeaderMap| {
+        let is_call = headers.get(CONTENT_TYPE).is_some_and(|it| is_grpc(it.as_bytes()));
+        if is_call {
+            Status::unavailable(UNDER_REPAIR).into_http()
+        } else {
+            unavailable(UNDER_REPAIR)
+        }
+    };
     Router::new()
         .route("/livez", live())
         .route("/livez/serializable_read", live())
@@ -42,6 +53,6 @@ pub fn standby_routes(
         .route("/readyz/{check}", ready())
         .route("/health", get(health))
         .route("/metrics", get(move || std::future::ready(metrics())))
-        .fallback(async move || unavailable(UNDER_REPAIR))
+        .fallback(fallback)
         .with_state(beacon)
 }
