@@ -105,23 +105,30 @@ image: $(PEERS)/etcdctl $(PEERS)/etcdutl $(if $(PROGRAM),,dist)
 	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(SHIPPED))' '$(PEERS)'
 
 # Both tiers link the libraries that are shipped, and the suites run the program that is shipped.
+# Some tests of the first tier would skip without MinIO and the earlier releases.
 # SHA256SUMS comes last, and shows that all has passed. Nothing is published.
 release: export PREBUILT := 0
 release: export KAT_FULL := 1
 release:
+	@[ "$$(uname -m)" = x86_64 ] || { echo 'error: a release needs x86-64, as `make helm` does' >&2; exit 1; }
 	@changes=$$(git status --porcelain) && [ -z "$$changes" ] || { \
 		echo 'error: a release needs a git checkout without changes' >&2; exit 1; }
 	@for program in systemd-analyze promtool chromium tmux bsdtar pax; do command -v $$program >/dev/null || { \
 		echo "error: a release skips no test, and one needs $$program" >&2; exit 1; }; done
-	[ "$$(uname -m)" != x86_64 ] || sh scripts/deps.sh arm64
+	sh scripts/deps.sh arm64
 	rm -rf dist
-	$(MAKE) deny
+	$(MAKE) deny libraries
+	@! grep -qs JEMALLOC_OVERRIDE .cargo/config.toml || { \
+		echo 'error: .cargo/config.toml names another jemalloc than the packages have' >&2; \
+		echo '  fix: delete that file' >&2; exit 1; }
+	$(MAKE) buckets previous
 	TESTS= EXCUSED=tests/excused.txt .ci/run
 	$(MAKE) fuzz
 	$(MAKE) image
 	sh tests/release.sh dist '$(PEERS)'
 	$(MAKE) suites robustness kubernetes helm PROGRAM='$(SHIPPED)'
-	[ "$$(uname -m)" != x86_64 ] || { $(MAKE) dist ARCH=arm64 && bash tests/arm64.sh dist '$(SHIPPED)' '$(PEERS)'; }
+	$(MAKE) dist ARCH=arm64
+	bash tests/arm64.sh dist '$(SHIPPED)' '$(PEERS)'
 	PATH='$(TARGET)/helm/bin':"$$PATH" helm package deploy/helm/kat --destination dist
 	cd dist && sha256sum -- * >SHA256SUMS
 
