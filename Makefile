@@ -147,9 +147,10 @@ HOT := kat-proto kat-net kat-core kat-wire kat-archive
 # The real commit would make each new one compile the tests again.
 ANY_COMMIT := KAT_COMMIT=test
 
+# sccache refuses to run if CARGO_INCREMENTAL is set.
 quick: libraries
-	$(LINKED) $(call apart,quick) $(ANY_COMMIT) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=6 \
-		cargo test $(CHECKED) $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
+	$(LINKED) $(call apart,quick) $(ANY_COMMIT) RUST_TEST_THREADS=6 cargo test $(CHECKED) \
+		--config profile.release.incremental=true $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
 
 CARGO_TEST = $(LINKED) $(call apart,checked) $(ANY_COMMIT) \
 	KAT_RUSTC_WRAPPER="$${KAT_RUSTC_WRAPPER-$$RUSTC_WRAPPER}" RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
