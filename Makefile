@@ -10,7 +10,8 @@ $(error kat builds and runs only on Linux: use a virtual machine or a container)
 endif
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
-export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat
+export CARGO_TARGET_DIR ?= $(CACHE)/target
 TARGET := $(abspath $(CARGO_TARGET_DIR))
 
 # Neither make's rules nor LD_PRELOAD can name such a path. That of the checkout may have spaces.
@@ -23,8 +24,10 @@ export PATH := $(TARGET)/go/bin:$(PATH)
 
 # scripts/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
 # Without a prebuilt RocksDB, scripts/rocksdb.sh compiles it, in half the time of its crate.
-LIBRARIES := $(TARGET)/libraries
-COMPILED := $(TARGET)/rocksdb
+# Both stay beside the default build directory, because `cargo clean` deletes that.
+NATIVE := $(if $(filter $(abspath $(CACHE)/target),$(TARGET)),$(abspath $(CACHE)),$(TARGET))
+LIBRARIES := $(NATIVE)/libraries
+COMPILED := $(NATIVE)/rocksdb
 LINKED := . '$(LIBRARIES)/env' &&
 # Cargo compares only times, so it would reuse the crates of another clone, with that clone's sources
 # and paths in them. src/proto/build.rs compiles all of them again when this variable changes.
