@@ -67,7 +67,7 @@ build() (
 		[ -z "${CARGO_HOME:-}" ] || CARGO_HOME=$(realpath "$CARGO_HOME")
 		cd ..
 	fi
-	env -u JEMALLOC_OVERRIDE ROCKSDB_LIB_DIR="$rocksdb" ROCKSDB_STATIC=1 \
+	env -u JEMALLOC_OVERRIDE ROCKSDB_LIB_DIR="$rocksdb" ROCKSDB_STATIC="$(cut -d' ' -f1 "$rocksdb/compiled")" \
 		RUSTFLAGS="${RUSTFLAGS:-} -C opt-level=3 $paths $1" \
 		cargo rustc --manifest-path "$checkout/Cargo.toml" --target-dir "$target" \
 		--locked --profile dist --target "$triple" --package kat --bin kat-agent -- \

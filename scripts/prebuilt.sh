@@ -84,9 +84,14 @@ if [ ! -e "$prebuilt/librocksdb.a" ]; then
 fi
 [ -e "$to/libjemalloc_pic.a" ] || jemalloc=compiled
 echo "==> RocksDB: $rocksdb; jemalloc: $jemalloc"
-[ "$folder" = "$prebuilt" ] || sh "$here/rocksdb.sh" "$folder"
+# ROCKSDB_STATIC may have any value, and a new one makes cargo link a library that was compiled again.
+build=1
+if [ "$folder" != "$prebuilt" ]; then
+	sh "$here/rocksdb.sh" "$folder"
+	build=$(cut -d' ' -f1 "$folder/compiled")
+fi
 {
-	echo "export ROCKSDB_LIB_DIR='$folder' ROCKSDB_STATIC=1"
+	echo "export ROCKSDB_LIB_DIR='$folder' ROCKSDB_STATIC=$build"
 	echo "unset JEMALLOC_OVERRIDE"
 	[ "$jemalloc" = compiled ] || echo "export JEMALLOC_OVERRIDE='$to/libjemalloc_pic.a'"
 } >"$to/env"
