@@ -1,6 +1,6 @@
 #!/bin/bash
 # Checks the arm64 .deb on x86-64, under emulation: it bootstraps a node, serves the recorded member
-# of every storage format, and joins two x86-64 members with an equal hash.
+# of every storage format, reads the recorded archive, and joins two x86-64 members with an equal hash.
 #
 #     tests/arm64.sh DIRECTORY NATIVE_PROGRAM PEERS
 #
@@ -54,6 +54,11 @@ for archive in "$checkout"/tests/released/*/{member,migrated}.tar.gz; do
 	stop $!
 	echo "==> it serves ${archive#"$checkout"/}"
 done
+
+fixture=$checkout/tests/released/archive-1
+KAT_ARCHIVE=$fixture/archive KAT_ARCHIVE_KEY_FILE=$fixture/test.key "${emulated[@]}" archive verify --all |
+	grep 'revision 6 is restorable.* 2 keys, 1 leases, 1 users'
+echo '==> it restores the archive of format 1'
 
 cluster=m1=http://127.0.0.1:2380,m2=http://127.0.0.2:2380
 for number in 1 2; do
