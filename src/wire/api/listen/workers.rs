@@ -20,7 +20,9 @@ use crate::api::listen::listener::Accepted;
 use kat_core::replica::Meter;
 use kat_core::tasks::boxed;
 
-/// More threads than this were no faster; the store has its own.
+/// The most API threads. The applier and the peer connections have one thread each. For a small
+/// write, the busier one takes about a quarter of the API threads' CPU time, so further API threads
+/// would speed up only reads. This was not measured on a machine with more cores.
 const WORKERS_MAX: usize = 8;
 
 /// How long reads on these threads may take to end at the stop.
