@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::reader::Reader;
 use super::rows::conversion::STEP_BYTES;
+use super::schema::SPLIT_STREAM_FORMAT;
 use super::view::State;
 use crate::engine::{Cause, Panic};
 use kat_proto::etcdserverpb::RangeRequest;
@@ -22,6 +23,15 @@ impl Reader {
     #[doc(hidden)]
     pub fn stored_bytes(&self) -> u64 {
         self.shared().state.read().stored_bytes()
+    }
+
+    /// Estimates the bytes that [`Reader::write_stream`] writes.
+    #[doc(hidden)]
+    pub fn stream_bytes(&self) -> u64 {
+        match SPLIT_STREAM_FORMAT <= self.format() {
+            true => self.stored_bytes(),
+            false => self.shared().state.read().in_use().unsigned_abs(),
+        }
     }
 
     /// Returns the size of a store that takes so much disk space, and compresses like this one.

@@ -228,7 +228,7 @@ impl Reader {
     }
 
     /// Writes the whole store at one entry, for [`Store::import_stream`](super::Store) of another
-    /// member. The stream has about as many bytes as the store has in use.
+    /// member. From storage format 5 on, large values stay compressed.
     ///
     /// # Errors
     /// Those of the sink.

@@ -78,8 +78,7 @@ impl Losses {
         if is_stub(row) {
             let (_, stub) = Stored::of(key, row);
             let value = tolerate(|| from.get(VALUES, key)).ok().flatten();
-            let value =
-                value.filter(|it| unpack(it.clone()).is_some_and(|it| stub.stands_for(&it)));
+            let value = value.filter(|it| stub.unpack(it.clone()).is_some());
             let Some(value) = value else { return self.lose(to, key, row) };
             put(to, VALUES, key, &value);
         }

@@ -76,11 +76,13 @@ pub const MIGRATED_FORMAT: u32 = 2;
 /// The format from which a member keeps its raft log in segments. The rows are those of the formats
 /// before.
 pub const SEGMENTS_FORMAT: u32 = 3;
-/// The format from which large rows are split (`rows/`). Snapshots have whole rows.
+/// The format from which large rows are split (`rows/`). Snapshot files have whole rows.
 pub(super) const SPLIT_FORMAT: u32 = 4;
 /// The format from which a grant replaces every permission that its role has for the same range.
 /// It also shows that no member runs kat 0.5.0 or older.
 pub const GRANTS_FORMAT: u32 = 5;
+/// The format from which a snapshot stream has split rows as they are stored.
+pub(super) const SPLIT_STREAM_FORMAT: u32 = 5;
 /// The row `converted` at the end: it is after all keys.
 pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
 /// The format with which every store begins.

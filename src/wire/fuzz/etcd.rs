@@ -17,7 +17,7 @@ use kat_core::replica::{self, Clock, Engines, Identity, LOG_FAMILIES, Retention,
 use kat_core::store::stock::{Roster, encode, is_etcd_entry, is_readable};
 use kat_core::store::{self, AccountChange, Caller, ENGINE, Genesis, Request, Store};
 use kat_proto::etcdserverpb as pb;
-use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, ProposalId, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{self, SnapshotFile};
 use kat_proto::kat::{log, peer};
@@ -212,5 +212,20 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         Vec::new()
     });
     let whole = [message.clone(), database.expect("memory takes everything")].concat();
-    vec![stream, message, whole]
+    vec![stream, split_stream(), message, whole]
+}
+
+/// Returns the input for a stream with a compressed value.
+fn split_stream() -> Vec<u8> {
+    let (version, format) = ("3.7.0".to_owned(), store::FORMAT);
+    let raise = log::ClusterVersion { version, format, writer: "fuzz".to_owned() };
+    let put = pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() };
+    let (mut store, mut entry, mut stream) = (open_store(), store::begin_entry(), vec![0]);
+    for request in [Request::ClusterVersion(raise), Request::Put(put)] {
+        store::append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
+    }
+    store.apply(LogIndex(3), Term(1), &entry.into());
+    store.reader().write_stream(&mut stream).expect("memory takes everything");
+    assert!(stream.len() < 3000, "the value is compressed");
+    stream
 }

@@ -121,3 +121,26 @@ fn snapshots_pass_between_versions_in_both_directions() {
         });
     }
 }
+
+#[test]
+fn an_upgraded_cluster_sends_large_values_compressed() {
+    let mut cluster = Cluster::start(Program::Previous, 1, &[]);
+    put_large(&cluster[0], 0..100);
+    cluster[0].start_again_as(Program::Kat);
+    cluster[0].wait_for(&format!("\"format\":{FORMAT}"));
+    put_large(&cluster[0], 100..200);
+    let (id, builder) = cluster.add(true);
+    let mut learner = builder.program(Program::Kat).spawn();
+    learner.wait_for(READY);
+    cluster.push(learner);
+    cluster[0].wait_for("sent database snapshot");
+    let sent = cluster[0].line("sent database snapshot")["bytes"].as_u64().unwrap();
+    let written: usize = (0..200).map(|number| large(number).len()).sum();
+    assert!(sent < written as u64 / 2, "{sent} of {written} bytes");
+    block_on(async {
+        let voter = connect(&cluster[0].endpoint()).await;
+        let promote = async || voter.clone().member_promote(id).await.ok();
+        until_async("the learner is promoted", promote).await;
+    });
+    await_equal_hashes(&cluster);
+}

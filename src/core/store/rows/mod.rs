@@ -7,7 +7,8 @@
 //! - A stub and its value are written in one batch, and deleted in one.
 //! - Any row may be whole or split. Members may differ in that, and no response shows it.
 //!
-//! Log entries, snapshots and archives always have whole rows.
+//! Log entries, snapshot files and archives always have whole rows. From format 5 on, a snapshot
+//! for another member has the rows as they are stored (`snapshot/stream.rs`).
 //!
 //! # Decisions
 //!

@@ -29,6 +29,15 @@ type Span<'a> = (&'a [u8], Option<&'a [u8]>);
 /// Takes a key, its row in `revisions`, and that in `values` if there is one.
 type VisitJoined<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
 
+/// Takes a key, its row in `revisions`, and the value of a stub that the scan has verified.
+type VisitVerified<'a> = dyn FnMut(&[u8], &[u8], Option<Value<'_>>) -> ControlFlow<()> + 'a;
+
+/// The value of a stub: as it is in `values`, and as the whole row.
+struct Value<'a> {
+    packed: &'a [u8],
+    whole: &'a [u8],
+}
+
 /// The rows of a store.
 #[derive(Clone, Copy)]
 pub(in crate::store) enum WholeRows<'a> {
@@ -58,17 +67,39 @@ impl WholeRows<'_> {
         of: Option<&KeyRange>,
         visit: &mut Visit<'_>,
     ) -> Result<(), Damaged> {
+        self.scan_verified(span, of, &mut |key, row, value| {
+            visit(key, value.map_or(row, |value| value.whole))
+        })
+    }
+
+    /// Visits all rows as they are stored. A stub is followed by its value, which is verified.
+    pub(in crate::store) fn scan_joined(self, visit: &mut Visit<'_>) {
+        let scanned = self.scan_verified((&[], None), None, &mut |key, row, value| match value {
+            Some(Value { packed, .. }) => visit(key, &[row, packed].concat()),
+            None => visit(key, row),
+        });
+        scanned.unwrap_or_else(|why| self.fail(&why));
+    }
+
+    /// Visits the rows of `revisions`, and with each stub of a key in the range its value.
+    fn scan_verified(
+        self,
+        span: Span<'_>,
+        of: Option<&KeyRange>,
+        visit: &mut VisitVerified<'_>,
+    ) -> Result<(), Damaged> {
         let wants = |key: &[u8], row: &[u8]| {
             is_stub(row) && of.is_none_or(|range| range.holds(Stored::of(key, row).1.body.key))
         };
         let mut checked = Ok(());
         self.join(span, &wants, &mut |key, row, packed| {
             if !wants(key, row) {
-                return visit(key, row);
+                return visit(key, row, None);
             }
-            let (_, stub) = Stored::of(key, row);
-            if let Some(row) = packed.and_then(unpack).filter(|it| stub.stands_for(it)) {
-                return visit(key, &row);
+            if let Some(packed) = packed
+                && let Some(whole) = Stored::of(key, row).1.unpack(packed.clone())
+            {
+                return visit(key, row, Some(Value { packed: &packed, whole: &whole }));
             }
             checked = Err(damaged(key));
             Break(())

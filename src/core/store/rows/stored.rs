@@ -55,12 +55,11 @@ impl SubAssign for SplitBytes {
 impl<'a> Stored<'a> {
     /// Returns `None` for bytes that are no row.
     pub(in crate::store) fn parse(bytes: &'a [u8]) -> Option<Stored<'a>> {
-        let Some(mut rest) = bytes.strip_prefix(&[STUB]) else {
+        if !is_stub(bytes) {
             return Some(Stored { body: Body::parse(bytes)?, bytes, stub: None });
-        };
-        let mut next = || rest.try_get_u32().ok();
-        let stub = Some(Stub { len: next()?, crc: next()?, packed_len: next()? });
-        Some(Stored { body: Body::parse(rest)?, bytes, stub })
+        }
+        let (stub, rest) = Stub::parse(bytes)?;
+        Some(Stored { body: Body::parse(rest)?, bytes, stub: Some(stub) })
     }
 
     /// Parses a row that this store has written.
@@ -93,14 +92,24 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// Tells whether this is the stub of a row.
-    pub(in crate::store) fn stands_for(&self, row: &[u8]) -> bool {
-        self.stub.is_some_and(|stub| (stub.len as usize, stub.crc) == (row.len(), crc32c(row)))
-            && Body::parse(row).is_some_and(|body| Body { value: &[], ..body } == self.body)
+    /// Returns the whole row in a value of `values`; `None` unless this is the stub of that row.
+    pub(in crate::store) fn unpack(&self, packed: Bytes) -> Option<Bytes> {
+        let stub = self.stub.filter(|stub| packed.starts_with(&stub.len.to_be_bytes()))?;
+        let row = unpack(packed).filter(|row| crc32c(row) == stub.crc)?;
+        let is_same = Body { value: &[], ..Body::parse(&row)? } == self.body;
+        is_same.then_some(row)
     }
 }
 
 impl Stub {
+    /// Returns the numbers at the start of a stub, and the bytes after them.
+    fn parse(bytes: &[u8]) -> Option<(Stub, &[u8])> {
+        let mut rest = bytes.strip_prefix(&[STUB])?;
+        let mut next = || rest.try_get_u32().ok();
+        let stub = Stub { len: next()?, crc: next()?, packed_len: next()? };
+        Some((stub, rest))
+    }
+
     fn split_bytes(self, own_len: usize) -> SplitBytes {
         SplitBytes { whole: self.len.into(), stored: u64::from(self.packed_len) + own_len as u64 }
     }
@@ -125,6 +134,22 @@ pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Opti
         out.extend([len, stub.crc, packed_len].map(u32::to_be_bytes).as_flattened());
         body.encode_without_value(out);
     })))
+}
+
+/// Writes a stub that is followed by its value, as a snapshot stream has them. Returns the whole
+/// row; `None` if it exceeds `row_bytes_max`, or if the value differs from the stub.
+pub(in crate::store) fn put_joined(
+    key: &[u8],
+    joined: &[u8],
+    row_bytes_max: u64,
+    batch: &mut Batch,
+) -> Option<Bytes> {
+    let (header, _) = Stub::parse(joined).filter(|(it, _)| u64::from(it.len) <= row_bytes_max)?;
+    let (stub, packed) = joined.split_at(joined.len().checked_sub(header.packed_len as usize)?);
+    let row = Stored::parse(stub)?.unpack(Bytes::copy_from_slice(packed))?;
+    batch.put(VALUES, key, packed);
+    batch.put(REVISIONS, key, stub);
+    Some(row)
 }
 
 /// Appends a row, compressed if that saves an eighth.

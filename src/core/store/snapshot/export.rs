@@ -48,7 +48,7 @@ use crate::store::rows::reading::WholeRows;
 use crate::store::rows::stored::Stored;
 use crate::store::schema::{
     ALARMS, AUTH, FIRST_FORMAT, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT,
-    Version, format_number, meta, number, pair, revision_start,
+    SPLIT_STREAM_FORMAT, Version, format_number, meta, number, pair, revision_start,
 };
 use crate::store::stock::names;
 use crate::store::view::Shared;
@@ -131,11 +131,15 @@ impl Rows<'_> {
         file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
         file.bucket(b"cluster", |file| {
             write_versions(&members, file)?;
-            self.format(recipient, file)?;
+            self.write_format(recipient, file)?;
             let origin = origin.as_deref().filter(|_| recipient == Recipient::Member);
             origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
         })?;
-        file.bucket(b"key", |file| self.revisions(recipient, file))?;
+        let is_split = recipient == Recipient::Member && Some(SPLIT_STREAM_FORMAT) <= self.format();
+        file.bucket(b"key", |file| match is_split {
+            true => self.stored_revisions(file),
+            false => self.revisions(recipient, file),
+        })?;
         file.bucket(b"lease", |file| self.leases(file))?;
         file.bucket(b"members", |file| write_members(&members, file))?;
         file.bucket(b"members_removed", |file| write_removed(&members, file))?;
@@ -172,16 +176,19 @@ impl Rows<'_> {
         Ok(members)
     }
 
+    fn format(self) -> Option<u32> {
+        self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row))
+    }
+
     /// The format, and which version of kat reads it: a version that does not, says so.
-    fn format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
-        let format = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row));
+    fn write_format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
         let is_named = |format: &u32| match recipient {
             Recipient::StockMember => false,
             // A file has no raft log and no split rows, so earlier releases can restore it.
             Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT..=GRANTS_FORMAT),
             Recipient::Member => *format != FIRST_FORMAT,
         };
-        let Some(format) = format.filter(is_named) else { return Ok(()) };
+        let Some(format) = self.format().filter(is_named) else { return Ok(()) };
         file.put(b"katFormat", &format.to_be_bytes())?;
         file.put(b"katWriter", &self.0.get(META, meta::WRITER).unwrap_or_default())
     }
@@ -254,6 +261,17 @@ impl Rows<'_> {
             true => self.0.scan(REVISIONS, &[], None, &mut put),
             false => WholeRows::Frozen(self.0).scan((&[], None), None, &mut put),
         }
+        outcome
+    }
+
+    /// Writes the bucket `key` of a stream, with large values as they are compressed in the store.
+    fn stored_revisions(self, file: &mut impl Buckets) -> io::Result<()> {
+        let mut outcome = Ok(());
+        WholeRows::Frozen(self.0).scan_joined(&mut |key, row| {
+            let (key, len) = revision_key(Version::parse(key).expect("the store wrote the key"));
+            outcome = file.put(&key[..len], row);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
         outcome
     }
 

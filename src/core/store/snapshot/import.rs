@@ -33,10 +33,10 @@ use crate::store::lease::TTL_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER};
 use crate::store::outcome::{Damaged, ImportError, Membership};
-use crate::store::rows::stored::split;
+use crate::store::rows::stored::{is_stub, put_joined, split};
 use crate::store::schema::{
     ALL_CONVERTED, AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, SPLIT_FORMAT,
-    Version, format_number, is_origin, meta, number, pair_row,
+    SPLIT_STREAM_FORMAT, Version, format_number, is_origin, meta, number, pair_row,
 };
 use crate::store::stock::{Roster, Source, names};
 use kat_proto::etcdserverpb::{AlarmMember, Member};
@@ -288,13 +288,18 @@ impl Rows {
     /// A version of a key; they ascend.
     fn key(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let version = parse_revision(key).filter(|version| version.main > 0)?;
-        let body = Body::parse(row)?;
+        let (key, batch) = (version.key(), &mut self.batch);
+        let whole = match self.keeps_members && SPLIT_STREAM_FORMAT <= self.format && is_stub(row) {
+            true => Some(put_joined(&key, row, stream::FRAME_BYTES_MAX, batch)?),
+            false => None,
+        };
+        let body = Body::parse(whole.as_deref().unwrap_or(row))?;
         let counts = [version.main, body.create_revision, body.mod_revision, body.version];
         if !counts.iter().all(|count| (0..COUNT_MAX).contains(count)) {
             return None;
         }
-        if !self.splits() || split(&version.key(), row, &mut self.batch).is_none() {
-            self.batch.put(REVISIONS, &version.key(), row);
+        if whole.is_none() && (!self.splits() || split(&key, row, &mut self.batch).is_none()) {
+            self.batch.put(REVISIONS, &key, row);
         }
         self.revision = version.main;
         self.versions += 1;

@@ -17,6 +17,11 @@
 //!
 //! The names of buckets ascend, and so do the keys of a bucket. The reader checks all of this, and
 //! keeps one frame in memory.
+//!
+//! From storage format 5 on, a split row of the bucket `key` is sent as it is stored: its stub,
+//! followed by its compressed value (`schema.rs`). The sender and the receiver each verify the
+//! value against the stub, and neither compresses it. An older release reads the format first, in
+//! the bucket `cluster`, and refuses the stream as that of a newer one.
 
 use std::io::{self, Read, Write};
 
@@ -34,8 +39,9 @@ const BUCKET: u8 = b'b';
 const ROW: u8 = b'r';
 const END: u8 = b'e';
 
-/// The key and the value of one frame; a longer one is refused. No request is so large.
-const FRAME_BYTES_MAX: u64 = 256 << 20;
+/// The most bytes of a frame's key and value, and of a row after its decompression. No request is
+/// so large.
+pub(super) const FRAME_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes the store as it is now; writes to it go on meanwhile.
 pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {

@@ -9,7 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::corners::{Fixture, compact, delete, everything, put};
 use crate::engine::{Batch, Engine, Family, Flaw, Memory, Rocks};
-use crate::store::schema::{REVISIONS, SPLIT_FORMAT, VALUES, revision_start};
+use crate::store::rows::stored::put_joined;
+use crate::store::schema::{REVISIONS, SPLIT_FORMAT, SPLIT_STREAM_FORMAT, VALUES, revision_start};
 use crate::store::{ENGINE, KeyRange, Options, Reader, Request, Store};
 use kat_proto::etcdserverpb::PutRequest;
 use kat_proto::ids::{ClusterId, Revision};
@@ -66,6 +67,7 @@ proptest! {
     #[test]
     fn a_store_that_converts_equals_one_that_does_not(
         steps in prop::collection::vec((0..14u8, 0..5u8), 1..60),
+        format in SPLIT_FORMAT..=SPLIT_STREAM_FORMAT,
     ) {
         let [mut whole, mut split] = [(); 2].map(|()| Fixture::new(&UNCACHED));
         for (kind, key) in steps.into_iter().chain([(7, 0)]) {
@@ -74,7 +76,7 @@ proptest! {
                 5 => Some(delete(&key.to_string())),
                 // As in etcd, the hash of a compaction to revision 0 would answer `hash_kv(0)`.
                 6 => Some(compact(1.max(whole.store.reader().revision() - i64::from(key)))),
-                7 => Some(decide(SPLIT_FORMAT)),
+                7 => Some(decide(format)),
                 _ => None,
             };
             if let Some(request) = request {
@@ -113,6 +115,45 @@ fn filled(format: u32) -> Fixture {
     fixture.one(decide(format)).unwrap();
     fixture.apply((0..9).map(|count| put_kind(count % 4, 1 + count % 2)).collect());
     fixture
+}
+
+#[test]
+fn a_stream_keeps_values_compressed_once_all_members_can_read_that() {
+    let sizes = [SPLIT_FORMAT, SPLIT_STREAM_FORMAT].map(|format| {
+        let (mut fixture, mut stream) = (filled(format), Vec::new());
+        fixture.apply((0..100).map(|key| put_kind(key, 1)).collect());
+        let reader = fixture.store.reader();
+        reader.write_stream(&mut stream).unwrap();
+        let bytes = stream.len() as u64;
+        assert!(bytes.abs_diff(reader.stream_bytes()) < 2000, "{bytes} in format {format}");
+        assert!(seen(&received(&reader, Arc::new(Memory::new(ENGINE))).reader()) == seen(&reader));
+        bytes
+    });
+    assert!(10 * sizes[1] < sizes[0], "{sizes:?}");
+}
+
+#[test]
+fn a_joined_row_that_is_cut_changed_or_too_long_is_refused() {
+    let fixture = filled(SPLIT_STREAM_FORMAT);
+    // A value that compresses, and one that does not.
+    for key in [2, 3].map(revision_start) {
+        let joined = [REVISIONS, VALUES].map(|it| fixture.engine.get(it, &key).unwrap()).concat();
+        let put = |joined: &[u8], bytes_max| {
+            let mut batch = Batch::default();
+            let row = put_joined(&key, joined, bytes_max, &mut batch);
+            assert_eq!(batch.is_empty(), row.is_none());
+            row
+        };
+        let row = put(&joined, u64::MAX).unwrap();
+        assert_eq!(put(&joined, row.len() as u64 - 1), None);
+        for at in 0..joined.len() {
+            assert_eq!(put(&joined[..at], u64::MAX), None, "cut at {at}");
+            let mut changed = joined.clone();
+            changed[at] ^= 0x40;
+            // LZ4 has several encodings of the same bytes.
+            assert!(put(&changed, u64::MAX).is_none_or(|it| it == row), "changed at {at}");
+        }
+    }
 }
 
 #[test]

@@ -156,7 +156,7 @@ pub(crate) fn send(
 async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> io::Result<u64> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let reader = local.replica.reader();
-    let (bytes, is_compatible) = (reader.sizes().in_use, reader.is_compatible());
+    let (bytes, is_compatible) = (reader.stream_bytes(), reader.is_compatible());
     let form = if is_compatible { Form::Etcd } else { Form::Snapshot };
     let reading = read_store(&local.replica, form(message.clone()));
     let Reading { mut pieces, thread } = reading.map_err(io::Error::other)?;
