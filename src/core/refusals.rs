@@ -113,6 +113,9 @@ pub const NO_SPACE_TO_DEFRAGMENT: Refusal = Refusal(
 );
 pub const TOO_DAMAGED_TO_DEFRAGMENT: Refusal =
     Refusal(Code::DataLoss, "the store is damaged, and is not defragmented: run kat-agent scrub");
+/// The member has executed nothing, so the caller may try another one. `kat_state` knows the text.
+pub const NOT_SERVING_YET: Refusal =
+    Refusal(Code::Unavailable, "the member serves no clients yet; its log says what it waits for");
 pub const NO_LINKS: Refusal = Refusal(
     Code::FailedPrecondition,
     "no member can join the store of an agent like this: `kat-agent token create` prints the \

@@ -287,6 +287,9 @@ fn by_text(text: &str) -> Option<Meaning> {
         | "context deadline exceeded" => Meaning::Unavailable(TimedOut, true),
         "server stopped" => Meaning::Unavailable(Unreachable, true),
         "rpc not supported for learner" => Meaning::Unavailable(Unreachable, false),
+        _ if text.starts_with("the member serves no clients yet") => {
+            Meaning::Unavailable(Unreachable, false)
+        }
         "request is too large" | "mvcc: watcher range is empty" => Meaning::Misuse,
         _ if text.starts_with("grpc: received message larger than max") => Meaning::Misuse,
         _ if text.starts_with("kat: prefix quota exceeded") => Meaning::Operator(Fault::NoSpace),

@@ -382,7 +382,7 @@ fn two_empty_members_of_three_wait_and_never_form_a_cluster() {
         assert!(member.http_get("/livez").unwrap().starts_with("HTTP/1.1 200"));
         assert!(member.http_get("/readyz").unwrap().starts_with("HTTP/1.1 503"));
         let read = block_on(async { connect(&member.endpoint()).await.get("key", None).await });
-        assert_eq!(refusal(read), "Unavailable: the member is being repaired");
+        assert!(refusal(read).starts_with("Unavailable: the member serves no clients yet"));
         assert!(!data(member).join("member").exists());
     }
     mount(&mut cluster[1]);

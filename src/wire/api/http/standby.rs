@@ -15,6 +15,7 @@ use tonic::Status;
 use crate::api::grpc::metadata::is_grpc;
 use crate::net::respond::{PLAIN, refuse, respond};
 use crate::transport::UNDER_REPAIR;
+use kat_core::refusals::NOT_SERVING_YET;
 use kat_upkeep::Beacon;
 
 /// Returns the routes. `metrics` returns the text of `/metrics`.
@@ -40,11 +41,7 @@ pub fn standby_routes(
     };
     let fallback = async move |headers: HeaderMap| {
         let is_call = headers.get(CONTENT_TYPE).is_some_and(|it| is_grpc(it.as_bytes()));
-        if is_call {
-            Status::unavailable(UNDER_REPAIR).into_http()
-        } else {
-            unavailable(UNDER_REPAIR)
-        }
+        if is_call { Status::from(NOT_SERVING_YET).into_http() } else { unavailable(UNDER_REPAIR) }
     };
     Router::new()
         .route("/livez", live())

@@ -27,7 +27,7 @@ use crate::net::channel::with_scheme;
 use crate::net::connector::{Connector, page};
 use crate::net::http2;
 use crate::net::tls::ClientTls;
-use kat_core::refusals::{NO_LEADER, NOT_FOR_LEARNER};
+use kat_core::refusals::{NO_LEADER, NOT_FOR_LEARNER, NOT_SERVING_YET};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use kat_proto::report::causes;
@@ -117,9 +117,11 @@ impl Forwarder {
                 return Err(failed(&reason(&why), is_refused(&why)));
             }
         };
-        let status = Status::from_header_map(response.headers());
-        if let Some(status) = status.filter(|status| status.message() == NOT_FOR_LEARNER.text()) {
-            self.backends.report(backend, State::Learner, status.message());
+        let refusals = [(NOT_FOR_LEARNER, State::Learner), (NOT_SERVING_YET, State::Failing)];
+        if let Some(status) = Status::from_header_map(response.headers())
+            && let Some((_, state)) = refusals.iter().find(|it| it.0.text() == status.message())
+        {
+            self.backends.report(backend, *state, status.message());
             return Err(Failed { status, is_refused: true });
         }
         // Opening a watch changes nothing, so it can be repeated.
