@@ -94,7 +94,9 @@ impl<'a> Stored<'a> {
 
     /// Returns the whole row in a value of `values`; `None` unless this is the stub of that row.
     pub(in crate::store) fn unpack(&self, packed: Bytes) -> Option<Bytes> {
-        let stub = self.stub.filter(|stub| packed.starts_with(&stub.len.to_be_bytes()))?;
+        let stub = self.stub.filter(|stub| {
+            packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
+        })?;
         let row = unpack(packed).filter(|row| crc32c(row) == stub.crc)?;
         let is_same = Body { value: &[], ..Body::parse(&row)? } == self.body;
         is_same.then_some(row)

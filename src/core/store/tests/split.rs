@@ -125,7 +125,8 @@ fn a_stream_keeps_values_compressed_once_all_members_can_read_that() {
         let reader = fixture.store.reader();
         reader.write_stream(&mut stream).unwrap();
         let bytes = stream.len() as u64;
-        assert!(bytes.abs_diff(reader.stream_bytes()) < 2000, "{bytes} in format {format}");
+        // The estimate includes the size of etcd's empty file.
+        assert!(bytes.abs_diff(reader.stream_bytes()) < 30_000, "{bytes} in format {format}");
         assert!(seen(&received(&reader, Arc::new(Memory::new(ENGINE))).reader()) == seen(&reader));
         bytes
     });
@@ -174,9 +175,16 @@ fn an_index_a_purge_and_a_hash_need_no_value() {
 
 #[test]
 fn a_scrub_finds_a_stub_and_a_value_that_differ() {
-    // The length, the checksum and the key of a stub; the length and the bytes of a value.
-    let places = [(REVISIONS, 4), (REVISIONS, 8), (REVISIONS, 15), (VALUES, 0), (VALUES, 9)];
-    for (main, place) in [2, 3].into_iter().flat_map(|main| (0..6).map(move |at| (main, at))) {
+    // Both lengths, the checksum and the key of a stub; the length and the bytes of a value.
+    let places = [
+        (REVISIONS, 4),
+        (REVISIONS, 8),
+        (REVISIONS, 12),
+        (REVISIONS, 15),
+        (VALUES, 0),
+        (VALUES, 9),
+    ];
+    for (main, place) in [2, 3].into_iter().flat_map(|main| (0..7).map(move |at| (main, at))) {
         let (fixture, key, mut batch) =
             (filled(SPLIT_FORMAT), revision_start(main), Batch::default());
         if let Some(&(family, at)) = places.get(place) {
