@@ -6,7 +6,7 @@
 #
 # It needs root, for a network namespace.
 set -euo pipefail
-[ -n "${IS_INSIDE:-}" ] || IS_INSIDE=1 exec unshare --net --pid --fork --kill-child --mount-proc bash "$0" "$@"
+[ $$ = 1 ] || exec unshare --net --pid --fork --kill-child --mount-proc bash "$0" "$@"
 ip link set lo up
 checkout=$PWD native=$(realpath "$2") etcdctl=$(realpath "$3")/etcdctl folder=$(mktemp -d)
 trap '[ $? = 0 ] || tail -n 20 "$folder"/*.log; kill -KILL $(jobs -p) 2>/dev/null || :; rm -rf "$folder"' EXIT
