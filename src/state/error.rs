@@ -361,6 +361,8 @@ mod tests {
         assert_eq!(unavailable(of(late(), true)), (Obstacle::TimedOut, true));
         let refused = Status::unavailable("etcdserver: no leader");
         assert_eq!(unavailable(of(refused, true)), (Obstacle::NoQuorum, false));
+        let standby = Status::unavailable("the member serves no clients yet; its log says why");
+        assert_eq!(unavailable(of(standby, true)), (Obstacle::Unreachable, false));
         let mut never = Status::unavailable("tcp connect error");
         never.set_source(Arc::new(ConnectError("connection refused".into())));
         let never = of(never, true);
