@@ -9,9 +9,9 @@ to=$(cd "$1" && pwd)
 compiled=$2
 here=$(cd "$(dirname "$0")" && pwd)
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' "$here/../Cargo.lock")
-mark="$version $(cksum <"$0") ${PREBUILT:-1} $(command -v micromamba || :)"
-# cargo notices another library only by its path.
-prebuilt=$to/rocksdb-$(cksum <"$0" | cut -d' ' -f1)
+# cargo notices another library only by its path. No fetched library is deleted, because the
+# configuration of another clone may name it.
+prebuilt=$to/$version-$(cksum <"$0" | cut -d' ' -f1)
 
 # The packages, for x86-64. On another platform, or for a file with another SHA-256, the library is
 # compiled. After an update of RocksDB in Cargo.lock, set its build and the hash of its archive.
@@ -52,7 +52,7 @@ fetch_rocksdb() {
 		}
 	END
 	cc -I conda/include try.c librocksdb.a -lpthread -ldl -lm && ./a.out &&
-		mkdir "$prebuilt" && mv librocksdb.a "$prebuilt"
+		mv librocksdb.a "$prebuilt"
 }
 
 # The package is unpacked, not installed. A release before 5.3 refuses kat's settings.
@@ -62,27 +62,36 @@ fetch_jemalloc() {
 	cp debian/usr/lib/*/libjemalloc_pic.a . || return
 	echo 'void *mallocx(unsigned long, int); int main(void) { return !mallocx(1, 0); }' >try.c
 	cc try.c "$here/../src/malloc_conf.c" libjemalloc_pic.a -lpthread -ldl -lm &&
-		MALLOC_CONF=abort_conf:true ./a.out && mv libjemalloc_pic.a "$to"
+		MALLOC_CONF=abort_conf:true ./a.out && mv libjemalloc_pic.a "$prebuilt"
 }
 
-if [ "$(cat "$to/chosen" 2>/dev/null)" != "$mark" ]; then
-	rm -rf "$to/work" "$to"/*.a "$to"/rocksdb-*
-	mkdir "$to/work"
-	[ "${PREBUILT:-1}" = 0 ] || [ "$(uname -m)" != x86_64 ] ||
-		(cd "$to/work" && fetch_rocksdb; fetch_jemalloc) >"$to/log" 2>&1 || :
+# has FILE: succeeds if the prebuilt library exists, and may be used.
+has() { [ "${PREBUILT:-1}" != 0 ] && [ -e "$prebuilt/$1" ]; }
+
+# A download that has failed is repeated only with another micromamba.
+attempt="micromamba $(command -v micromamba || :)"
+if [ "${PREBUILT:-1}" != 0 ] && [ "$(uname -m)" = x86_64 ] &&
+	[ "$(cat "$prebuilt/attempt" 2>/dev/null)" != "$attempt" ]; then
 	rm -rf "$to/work"
-	echo "$mark" >"$to/chosen"
+	mkdir -p "$to/work" "$prebuilt"
+	(
+		cd "$to/work" || exit
+		has librocksdb.a || fetch_rocksdb
+		has libjemalloc_pic.a || fetch_jemalloc
+	) >"$to/log" 2>&1 || :
+	rm -rf "$to/work"
+	echo "$attempt" >"$prebuilt/attempt"
 fi
 
 rocksdb="prebuilt (conda-forge)" jemalloc="prebuilt (Debian)" folder=$prebuilt
-if [ ! -e "$prebuilt/librocksdb.a" ]; then
+if ! has librocksdb.a; then
 	why="the prebuilt one failed: see $to/log; remove its folder to try again"
 	command -v micromamba >/dev/null || why="with micromamba, it would be fetched"
 	[ "$(uname -m)" = x86_64 ] || why="the prebuilt one is for x86-64"
 	[ "${PREBUILT:-1}" != 0 ] || why=PREBUILT=0
 	rocksdb="compiled ($why)" folder=$compiled
 fi
-[ -e "$to/libjemalloc_pic.a" ] || jemalloc=compiled
+has libjemalloc_pic.a || jemalloc=compiled
 echo "==> RocksDB: $rocksdb; jemalloc: $jemalloc"
 # ROCKSDB_STATIC may have any value, and a new one makes cargo link a library that was compiled again.
 build=1
@@ -93,5 +102,5 @@ fi
 {
 	echo "export ROCKSDB_LIB_DIR='$folder' ROCKSDB_STATIC=$build"
 	echo "unset JEMALLOC_OVERRIDE"
-	[ "$jemalloc" = compiled ] || echo "export JEMALLOC_OVERRIDE='$to/libjemalloc_pic.a'"
+	[ "$jemalloc" = compiled ] || echo "export JEMALLOC_OVERRIDE='$prebuilt/libjemalloc_pic.a'"
 } >"$to/env"
