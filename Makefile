@@ -116,14 +116,15 @@ release:
 	@[ "$$(uname -m)" = x86_64 ] || { echo 'error: a release needs x86-64, as `make helm` does' >&2; exit 1; }
 	@changes=$$(git status --porcelain) && [ -z "$$changes" ] || { \
 		echo 'error: a release needs a git checkout without changes' >&2; exit 1; }
-	@for program in systemd-analyze promtool chromium tmux bsdtar pax; do command -v $$program >/dev/null || { \
+	@for program in micromamba systemd-analyze promtool chromium tmux bsdtar pax; do command -v $$program >/dev/null || { \
 		echo "error: a release skips no test, and one needs $$program" >&2; exit 1; }; done
+	@[ "$$(id -u)" = 0 ] || { echo 'error: a release needs root, for its tests' >&2; exit 1; }
 	sh scripts/deps.sh arm64
-	rm -rf dist
 	$(MAKE) deny libraries
 	@! grep -qs JEMALLOC_OVERRIDE .cargo/config.toml || { \
 		echo 'error: .cargo/config.toml names another jemalloc than the packages have' >&2; \
 		echo '  fix: delete that file' >&2; exit 1; }
+	rm -rf dist
 	$(MAKE) buckets previous
 	TESTS= EXCUSED=tests/excused.txt .ci/run
 	$(MAKE) fuzz
