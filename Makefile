@@ -11,12 +11,12 @@ endif
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat
-export CARGO_TARGET_DIR ?= $(CACHE)/target
+export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CACHE)/target)
 TARGET := $(abspath $(CARGO_TARGET_DIR))
 
 # Neither make's rules nor LD_PRELOAD can name such a path. That of the checkout may have spaces.
-ifneq ($(words $(TARGET)),1)
-$(error the build directory "$(CARGO_TARGET_DIR)" has a space in its path: set CARGO_TARGET_DIR to another one)
+ifneq ($(words $(TARGET))$(findstring ',$(TARGET)),1)
+$(error the build directory "$(CARGO_TARGET_DIR)" has a space or a quote in its path: set CARGO_TARGET_DIR to another one)
 endif
 
 # tests/peers/go.sh installs Go there, if the machine's is missing or too old.
