@@ -7,6 +7,8 @@ set -eu
 mkdir -p "$1"
 to=$(cd "$1" && pwd)
 compiled=$2
+# A make in another terminal would delete the files that this one is fetching.
+exec 9>"$to/lock" && flock 9
 here=$(cd "$(dirname "$0")" && pwd)
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' "$here/../Cargo.lock")
 # cargo notices another library only by its path. No fetched library is deleted, because the
