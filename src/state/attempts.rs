@@ -1,9 +1,9 @@
-//! [`Attempts`]: sends one call to as many endpoints as it takes.
+//! [`Attempts`]: retries and hedges one call across the client's endpoints.
 //!
-//! A call begins at the endpoint that answered last. The next attempt begins when one fails, or
-//! when the running ones are late, and the first response wins. An attempt is cancelled before the
-//! deadline only if its response takes the bandwidth that a faster one needs.
-//! Neither etcd-client nor tonic repeats a request by itself.
+//! A call begins at the endpoint that answered last. The next attempt begins when an attempt fails,
+//! or when the running attempts are late, and the first response wins. An attempt is cancelled
+//! before the deadline only if its response uses bandwidth that a faster response needs. Neither
+//! etcd-client nor tonic retries a request by itself.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -23,28 +23,28 @@ use crate::traffic::{OF_ATTEMPT, Sample, Traffic, await_losers};
 /// The most logins for one attempt. Each change of a user or a role can outdate a token.
 const LOGINS_MAX: usize = 16;
 
-/// The shortest wait for a running attempt before another one begins.
+/// The shortest wait for a running attempt before the next attempt begins in parallel.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// A response without its type, so that this file is compiled only once.
+/// A type-erased response, so that the retry code is not compiled for each response type.
 pub(crate) type AnyResponse = Box<dyn Any + Send>;
 pub(crate) type AnyCall<'a> =
     dyn Fn(Clients) -> BoxFuture<'a, Result<AnyResponse, etcd_client::Error>> + Sync + 'a;
 
-/// The rule by which a call is repeated.
+/// The retry policy of a call.
 pub(crate) enum Kind {
-    /// May reach several endpoints, but adds no load to a link that is delivering responses.
+    /// May be sent to several endpoints, but is not hedged while a response is arriving on time.
     Read,
-    /// May reach several endpoints. It uses a connection of leases or watches, so responses to
-    /// reads do not show that it will be answered.
+    /// May be sent to several endpoints. The call uses a lease or watch connection, so traffic on
+    /// the read connection does not delay its next attempt.
     Repeatable,
-    /// Is sent again only if a server has refused it before it reached the log.
+    /// Is sent again only if a server has refused the write before it reached the raft log.
     Write(SendOnce),
-    /// Has tried all endpoints after a third of its time, and then a second connection to each.
+    /// Tries all endpoints within a third of its timeout, and then a second connection to each.
     KeepAlive,
 }
 
-/// One call.
+/// The endpoints, retry policy and deadline for the attempts of one call.
 pub(crate) struct Attempts<'a> {
     pub(crate) routes: &'a [Arc<Route>],
     pub(crate) login: Option<&'a Arc<Login>>,
@@ -55,7 +55,7 @@ pub(crate) struct Attempts<'a> {
     pub(crate) doing: &'a str,
 }
 
-/// The means to observe and to cancel one attempt of a read.
+/// A handle to measure the traffic of one read attempt, and to cancel the attempt.
 struct Handle {
     abort: AbortHandle,
     traffic: Arc<Traffic>,
@@ -77,7 +77,7 @@ impl Attempts<'_> {
             Kind::KeepAlive => (2, Duration::ZERO),
             _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
         };
-        // A cluster that stays slow is not sent each call several times.
+        // Wait for the usual latency, so that a slow cluster does not get every call several times.
         let mut due = Instant::now() + interval.max(usual);
         loop {
             let is_sent = matches!(self.kind, Kind::Write(write) if write.is_sent());
@@ -106,10 +106,10 @@ impl Attempts<'_> {
                     }
                     running[at] -= 1;
                     failure = failure.filter(|it| rank(it) > rank(&error)).or(Some(error));
-                    // The first endpoint has two turns: its connection may only have been old.
+                    // The first endpoint is tried twice: its connection may only have been stale.
                     started <= total
                 }
-                // A misconfigured endpoint must not fail a call that the first one may still serve.
+                // A misconfigured endpoint must not fail a call while its first attempt runs.
                 Ok(Some((at, Some(Err(error)))))
                     if at != first
                         && running[first] > 0
@@ -142,7 +142,7 @@ impl Attempts<'_> {
             && (0..running.len()).any(|at| running[at] > 0 && delivers(at))
     }
 
-    /// Waits until the responses to a read compete for a link, and cancels all but the fastest.
+    /// Waits until the responses to a read compete for bandwidth, and cancels all but the fastest.
     async fn cancel_losers(&self, handles: &[Handle]) {
         let traffic = Vec::from_iter(handles.iter().map(|handle| &*handle.traffic));
         for loser in await_losers(&traffic, self.deadline).await {
@@ -164,7 +164,7 @@ impl Attempts<'_> {
         OF_ATTEMPT.scope(traffic, attempt).map(Result::ok).boxed()
     }
 
-    /// Returns the time after which the running attempts are late.
+    /// Returns how long the running attempts may take before the next attempt begins.
     fn interval(&self) -> Duration {
         let total = u32::try_from(self.routes.len()).expect("the endpoints fit in memory");
         let interval = match self.kind {
@@ -178,7 +178,7 @@ impl Attempts<'_> {
         self.routes.iter().map(|route| route.traffic.sample()).collect()
     }
 
-    /// Calls one endpoint, and logs in as often as it asks.
+    /// Calls one endpoint. Logs in again and retries whenever the endpoint rejects a stale token.
     async fn attempt(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
         let Some(login) = self.login else { return self.send(route, call).await };
         let mut logins = 0;
@@ -192,7 +192,7 @@ impl Attempts<'_> {
                     login.reject(token);
                     continue;
                 }
-                // A restored etcd waits for the log index in a token of the old cluster.
+                // After a restore, etcd waits for the raft index in an old cluster's token.
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) => {
                     login.refresh(token, &route.name, &route.auth);
                 }
@@ -236,7 +236,7 @@ fn is_of_one_endpoint(error: &Error) -> bool {
     matches!(error, Error::Unavailable { .. } | Error::Operator { why: Fault::Removed, .. })
 }
 
-/// Orders the errors of the attempts by how much they say. The call returns the highest.
+/// Ranks an attempt's error by how informative it is. The call returns the highest-ranked error.
 fn rank(error: &Error) -> u8 {
     match error {
         _ if !is_of_one_endpoint(error) => 3,

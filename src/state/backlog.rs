@@ -18,8 +18,9 @@ use kat_proto::ids::Revision;
 /// free, so that a few unread watches leave room for the others. A watch without room pauses.
 const SHARED_BYTES: usize = 32 << 20;
 
-/// The unread bytes of a client, up to which a waiting reader gets a whole response that does not
-/// fit. Above that it gets one revision, because it may never read the others.
+/// The limit on a client's unread bytes, up to which a waiting reader gets a whole response even if
+/// its backlog is full. Above the limit the reader gets one revision, because it may never read the
+/// rest.
 const OVERDRAFT_BYTES: usize = 64 << 20;
 
 /// The memory that a watch may always use, in bytes.
@@ -28,7 +29,7 @@ const OWN_BYTES: usize = 8 << 10;
 /// The estimated memory of an event without its keys and values, in bytes.
 const EVENT_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
 
-/// The time for a woken reader to show that it still waits. Its future may have been dropped.
+/// How long a woken reader has to poll again, which proves that its future was not dropped.
 const READER_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The queue between the task of a watch and its reader.
@@ -44,9 +45,9 @@ pub(crate) struct Backlog {
 struct State {
     events: VecDeque<WatchEvent>,
     bytes: usize,
-    /// The reader, if it has found the queue empty.
+    /// The reader's waker, if the reader has found the queue empty.
     reader: Option<Waker>,
-    /// Whether the reader has asked for the events that did not fit.
+    /// Whether the reader has drained the queue and polled for the events that did not fit.
     is_awaited: bool,
     has_ended: bool,
     error: Option<Error>,
@@ -93,7 +94,7 @@ impl Backlog {
         self.state.lock().bytes + bytes <= OWN_BYTES.max(free / 4)
     }
 
-    /// Makes an error the last item, unless the queue has ended before.
+    /// Ends the queue with `error` as its last item, unless the queue has already ended.
     pub(crate) fn end(&self, error: Error) {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.has_ended, true) {
@@ -102,7 +103,7 @@ impl Backlog {
         state.reader.take().inspect(Waker::wake_by_ref);
     }
 
-    /// Waits until the reader has read all events, and asks for another one.
+    /// Waits until the reader has drained the queue and polls for the next event.
     pub(crate) async fn await_reader(&self) {
         while self.state.lock().reader.is_none() {
             self.drained.notified().await;

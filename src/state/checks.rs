@@ -1,10 +1,10 @@
-//! Refuses the arguments that the store would refuse, before they are sent.
+//! Validates arguments in the client, so that a request that the store would refuse is not sent.
 
 use crate::error::{Error, Result};
 use crate::types::{Compare, Op, OpType};
 use kat_proto::ids::Revision;
 
-/// The most entries that each list of a transaction may have, as in etcd.
+/// The most compares in a transaction, and the most operations in each branch, as in etcd.
 const TXN_ENTRIES_MAX: usize = 128;
 
 /// Refuses an empty key.
@@ -15,7 +15,7 @@ pub(crate) fn check_key(key: &str) -> Result<()> {
     }
 }
 
-/// Refuses a start that is no revision.
+/// Refuses a negative start revision for a watch.
 pub(crate) fn check_start(start: Revision) -> Result<()> {
     match start.0 < 0 {
         true => Err(Error::misuse(format!("a watch cannot start at revision {start}"))),
@@ -23,7 +23,8 @@ pub(crate) fn check_start(start: Revision) -> Result<()> {
     }
 }
 
-/// Refuses a transaction that the store would refuse, or that means nothing.
+/// Refuses a transaction that is too long, has an empty key or a negative version, or writes a key
+/// twice in one branch.
 pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Result<()> {
     let longest = branches.map(<[Op]>::len).into_iter().max().unwrap_or(0).max(checks.len());
     if longest > TXN_ENTRIES_MAX {

@@ -29,21 +29,21 @@ use crate::send_once::SendOnce;
 use kat_net::channel::Dialer;
 use kat_proto::ids::LeaseId;
 
-/// A longer timeout would overflow a deadline.
+/// The cap on the request timeout. A longer timeout would overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
 
-/// The longest search for a prompt endpoint before the first write.
+/// The longest time spent probing for a responsive endpoint before the first write.
 const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// What a caller chooses about its connection.
+/// The settings of a client's connection.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How long a call, or one request of a list, may take. `campaign` and `lock` have no limit.
     pub request_timeout: Duration,
-    /// The user, if the store has authentication enabled.
+    /// The user name and password, if the store has authentication enabled.
     pub credentials: Option<Credentials>,
 }
 
@@ -67,7 +67,7 @@ where
     type Response = R;
 }
 
-/// All endpoints of one store. Cheap to clone.
+/// A client's connection to all endpoints of one store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Connection(Arc<Inner>);
 
@@ -78,9 +78,9 @@ struct Inner {
     login: Option<Arc<Login>>,
     scope: Scope,
     closed: CancellationToken,
-    /// The id of the next lease, unless the store chooses it.
+    /// The ID for the next lease grant; `None` lets the store choose the ID.
     next_lease: Mutex<Option<LeaseId>>,
-    /// Whether the last call came through; a change is logged, once.
+    /// Whether the last call reached the store. Each change of this flag is logged once.
     reachable: AtomicBool,
     /// The bytes of the unread events of all watches.
     backlog_bytes: Arc<AtomicUsize>,
@@ -93,7 +93,7 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Uses these endpoints, each with its name.
+    /// Creates a connection to `endpoints`, each given as its name and its dialer.
     pub(crate) fn over(
         endpoints: Vec<(String, Dialer)>,
         options: Options,
@@ -116,7 +116,7 @@ impl Connection {
         }))
     }
 
-    /// Calls what changes nothing; `doing` names it in errors.
+    /// Sends a read, or another KV request that is safe to repeat. `doing` names it in errors.
     pub(crate) async fn read<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         self.call(Kind::Read, self.0.request_timeout, &self.0.closed, doing, call).await
     }
@@ -131,13 +131,13 @@ impl Connection {
         self.call(Kind::Repeatable, timeout, &self.0.closed, doing, call).await
     }
 
-    /// Calls what changes something.
+    /// Sends a write, which is applied at most once. `doing` names it in errors.
     pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         let kind = Kind::Write(SendOnce::default());
         self.call(kind, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
-    /// Calls what may change something, and may take any time.
+    /// Sends a request that may be a write, without a timeout. It is applied at most once.
     pub(crate) async fn write_without_timeout<T: Any + Send>(
         &self,
         doing: &str,
@@ -146,7 +146,7 @@ impl Connection {
         self.call(Kind::Write(SendOnce::default()), TIMEOUT_MAX, &self.0.closed, doing, call).await
     }
 
-    /// Sends a keep-alive, which may take all the time that its lease has `left`.
+    /// Sends a keep-alive. Its timeout is `left`, the remaining lifetime of the lease.
     pub(crate) async fn keep_alive<T: Any + Send>(
         &self,
         left: Duration,
@@ -155,7 +155,7 @@ impl Connection {
         self.call(Kind::KeepAlive, left, &self.0.closed, "keep a lease alive", call).await
     }
 
-    /// Calls what may be sent twice, even after the connection was closed.
+    /// Sends a request that is safe to repeat. Works even after the connection was closed.
     pub(crate) async fn repeat_after_close<T: Any + Send>(
         &self,
         doing: &str,
@@ -169,7 +169,7 @@ impl Connection {
         self.0.request_timeout
     }
 
-    /// Returns the bytes of all responses to requests about keys.
+    /// Returns the total bytes received in KV responses, from all endpoints.
     pub(crate) fn received_bytes(&self) -> u64 {
         self.0.endpoints.iter().map(|route| route.traffic.sample().received_bytes).sum()
     }
@@ -185,7 +185,7 @@ impl Connection {
         Backlog::new(Arc::clone(&self.0.backlog_bytes))
     }
 
-    /// Ends all calls, and the scope.
+    /// Cancels all calls, and ends the client's watches and sessions.
     pub(crate) fn close(&self) {
         self.ended().cancel();
         self.0.closed.cancel();
@@ -195,7 +195,7 @@ impl Connection {
         &self.0.scope
     }
 
-    /// Returns the token that ends watches and sessions.
+    /// Returns the token whose cancellation ends the client's watches and sessions.
     pub(crate) fn ended(&self) -> &CancellationToken {
         &self.0.scope.ended
     }
@@ -204,13 +204,13 @@ impl Connection {
         *self.0.next_lease.lock() = Some(first);
     }
 
-    /// Returns the id for a grant; with 0 the store chooses one.
+    /// Returns the ID for the next lease grant. An ID of 0 lets the store choose.
     pub(crate) fn next_lease(&self) -> LeaseId {
         let Some(LeaseId(id)) = &mut *self.0.next_lease.lock() else { return LeaseId(0) };
         LeaseId(std::mem::replace(id, (*id & !0xffff) | (id.wrapping_add(1) & 0xffff)))
     }
 
-    /// Leaves an endpoint that failed, unless another call did so already.
+    /// Fails over from `endpoint` to the next endpoint, unless another call has already done so.
     pub(crate) fn turn_from(&self, endpoint: usize) {
         self.turn(endpoint, (endpoint + 1) % self.0.endpoints.len());
     }
@@ -240,7 +240,7 @@ impl Connection {
         doing: &str,
         call: &AnyCall<'_>,
     ) -> Result<AnyResponse> {
-        // Before the deadline is set: with one endpoint, the write would have its whole timeout.
+        // Probe before the deadline is set, so that the write keeps its whole timeout.
         if matches!(kind, Kind::Write(_)) {
             self.probe_endpoints().await;
         }
@@ -267,10 +267,10 @@ impl Connection {
         }
     }
 
-    /// Chooses an endpoint that answers promptly, if none has answered a call yet. A paused server
-    /// still accepts connections, and a write that was sent there cannot go elsewhere.
+    /// Switches to an endpoint that answers promptly, if none has answered a call yet. A paused
+    /// server still accepts connections, and a write that was sent there cannot be retried.
     async fn probe_endpoints(&self) {
-        // A login has the same effect.
+        // A login already finds a responsive endpoint.
         if self.0.endpoints.len() == 1 || self.0.login.is_some() || self.received_bytes() > 0 {
             return;
         }
@@ -324,7 +324,7 @@ impl Backoff {
     }
 }
 
-/// Something between half of it and all of it.
+/// Returns a random duration between half of `full` and `full`.
 fn jittered(full: Duration) -> Duration {
     let random = RandomState::new().hash_one(()) % 1024;
     let half = full / 2;

@@ -1,7 +1,7 @@
 //! Opens the two bidirectional streams of etcd's API.
 //!
-//! etcd-client has them too, but it sends no second request before the first response, and it ties
-//! a keep-alive stream to one lease.
+//! etcd-client has both streams too, but it sends no second request before the first response, and
+//! it ties a keep-alive stream to one lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,8 @@ use kat_proto::etcdserverpb::{
 /// The responses of a stream. The first poll opens the stream.
 pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Returns a watch stream that ends if its member has no leader, and counts its bytes.
+/// Returns the request sender and the responses of a watch stream, which ends if its member has no
+/// leader. Adds the size of the responses to `received_bytes`.
 pub(crate) fn watch(
     channel: Channel,
     token: Option<HeaderValue>,
@@ -57,7 +58,7 @@ pub(crate) fn keep_alive(
     (requests, stream::once(opening).try_flatten().boxed())
 }
 
-/// Returns the error of a stream that has ended without one.
+/// Returns the status to report for a stream that has ended without an error.
 pub(crate) fn ended() -> Status {
     Status::unavailable("the stream ended")
 }

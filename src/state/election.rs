@@ -1,7 +1,8 @@
-//! [`Election`]: a candidate enters a queue, waits for the first place, and guards it.
+//! [`Election`]: a candidate joins a queue of keys, waits until its key is first, and then watches
+//! that key.
 //!
-//! Each candidate watches only the one directly before it, so that a loss wakes one and not all.
-//! An event or a broken watch only causes a new read: nothing but a linearizable read elects.
+//! Each candidate watches only its predecessor, so a lost key wakes one candidate and not all. An
+//! event or a broken watch only triggers a new read: only a linearizable read elects a leader.
 
 use std::time::Duration;
 
@@ -21,10 +22,10 @@ use crate::source::{Source, Target};
 use crate::types::LEADER_ELECTION;
 use kat_proto::ids::{LeaseId, Revision};
 
-/// How long the loss of the key may go untold while its reason is looked up.
+/// The longest delay in reporting a lost election key, while the reason is looked up.
 const REASON_WITHIN: Duration = Duration::from_millis(500);
 
-/// An election with a name, which `etcdctl elect NAME` takes part in too. Cheap to clone.
+/// A named election, compatible with `etcdctl elect NAME`. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Election {
     /// An error if the client was closed, or the name is invalid.
@@ -41,8 +42,8 @@ impl Election {
         Election { connection, prefix: format!("{name}/") }
     }
 
-    /// Waits without limit until this candidate leads. Each call is a candidate of its own.
-    /// Dropping the future withdraws it, and dropping the result resigns.
+    /// Waits without a timeout until this candidate leads. Each call is a separate candidate.
+    /// Dropping the future withdraws the candidate, and dropping the result resigns.
     pub async fn campaign(&self, leader_id: &str, ttl_seconds: i64) -> Result<Elected> {
         self.win(leader_id, ttl_seconds, self.connection.clone()?.ended()).await.map(Elected)
     }
@@ -52,13 +53,13 @@ impl Election {
         Ok(Queue::read(&self.connection.clone()?, &self.prefix, Revision(0)).await?.leader())
     }
 
-    /// Follows the leader: first the current one, then every change.
+    /// Returns a stream that yields the current leader, and then every change of leader.
     pub async fn observe(&self) -> Result<LeaderStream> {
         observer::open(self.connection.clone()?, &self.prefix).await
     }
 
-    /// Campaigns with one lease after the other. Fails with [`Error::Closed`] once `withdrawn` is
-    /// cancelled, which also ends the leadership.
+    /// Campaigns until elected, with a new lease after each lost one. Fails with [`Error::Closed`]
+    /// once `withdrawn` is cancelled, which also ends the leadership.
     pub(crate) async fn win(
         &self,
         leader_id: &str,
@@ -82,10 +83,11 @@ impl Election {
         }
     }
 
-    /// Takes the first place if the queue is empty. Unlike [`Election::win`], it repeats no call.
+    /// Becomes leader if there is no other candidate, and otherwise returns `None`. Unlike
+    /// [`Election::win`], it does not wait for an unavailable store.
     pub(crate) async fn try_win(&self, ttl_seconds: i64) -> Result<Option<Leadership>> {
         let connection = self.connection.clone()?;
-        // A caller that polls a held lock writes nothing, and is in no other candidate's way.
+        // A caller that polls a held lock writes nothing, so it blocks no other candidate.
         if self.leader().await?.is_some() {
             return Ok(None);
         }
@@ -106,7 +108,7 @@ impl Election {
     }
 }
 
-/// The key of one candidate.
+/// One candidate's key and lease in the election queue.
 struct Place {
     connection: Connection,
     prefix: String,
@@ -115,7 +117,7 @@ struct Place {
 }
 
 impl Place {
-    /// Begins the leadership of a key that was first at revision `read_at`.
+    /// Begins the leadership of a key that was first in the queue at revision `read_at`.
     fn hold(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
         let Leader { id: leader_id, key, create_revision } = leader;
         let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
@@ -124,12 +126,13 @@ impl Place {
         Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }
     }
 
-    /// Enters the queue, and returns a revision at which the key was first; `None` if it is gone.
+    /// Joins the queue, and waits until this candidate is first. Returns the candidate and a
+    /// revision at which it was first, or `None` if its key is gone.
     async fn await_first(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
         until_available(|| self.enter(value)).await?;
         loop {
             let queue = self.read().await?;
-            // Only the nodes' own prefix cannot hold a user's data.
+            // Remove stray keys only in the nodes' election: other prefixes may hold user data.
             if self.prefix.strip_suffix('/') == Some(LEADER_ELECTION) {
                 until_available(|| queue.remove_strays(&self.connection)).await?;
             }
@@ -141,7 +144,7 @@ impl Place {
         }
     }
 
-    /// Writes the key unless it exists. May be repeated: only this candidate writes this key.
+    /// Writes the candidate's key unless it exists. Safe to repeat: the key has no other writer.
     async fn enter(&self, value: &str) -> Result<()> {
         let call = |mut clients: Clients| async move {
             let put = PutOptions::new().with_lease(self.lease_id.0);
@@ -160,7 +163,8 @@ impl Place {
         until_available(|| Queue::read(&self.connection, &self.prefix, Revision(0))).await
     }
 
-    /// Waits until a key may have changed after a revision. Returns true if it has left the queue.
+    /// Waits until `key` may have changed after revision `after`. Returns true if the key has left
+    /// the queue.
     async fn await_change(&self, key: &str, after: Revision) -> Result<bool> {
         let target = Target::key(key).in_group(Group::Elections);
         let changed = async {
@@ -178,7 +182,7 @@ impl Place {
         Ok(false)
     }
 
-    /// Returns when the key has left the first place.
+    /// Waits until the candidate's key is no longer first in the queue, and returns the reason.
     async fn guard(&self, mut read_at: Revision) -> LostReason {
         let mut backoff = Backoff::new();
         loop {
@@ -186,7 +190,7 @@ impl Place {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => {
-                    // The lease is the guard that remains.
+                    // Without the watch, the loss of the lease still ends the leadership.
                     tracing::debug!(%error, "cannot watch the election key");
                     backoff.wait().await;
                 }

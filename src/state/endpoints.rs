@@ -33,7 +33,7 @@ impl TlsFiles {
     }
 }
 
-/// Makes a dialer for each endpoint.
+/// Returns the name and a dialer for each endpoint.
 pub(crate) fn dialers(
     endpoints: &[String],
     files: Option<&TlsFiles>,
@@ -55,7 +55,7 @@ pub(crate) fn dialers(
     endpoints.iter().zip(urls).map(dialer).collect()
 }
 
-/// Completes an endpoint with its scheme and its port.
+/// Returns an endpoint's full URL, adding the default scheme and port where they are missing.
 fn url(endpoint: &str, has_files: bool) -> Result<String> {
     if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
         return Ok(format!("{scheme}://{}", path.strip_prefix("//").unwrap_or(path)));

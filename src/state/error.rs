@@ -1,8 +1,8 @@
-//! The errors of the store, by who must act: the caller, time, or the operator.
+//! The client's errors, grouped by the remedy: fix the call, retry later, or alert the operator.
 //!
-//! etcd says more in the text of an error than in its code, and its clients
-//! compare the text; so does this table, and the code decides only where the
-//! text is unknown. Deliberately not here: exit codes, which are the agent's.
+//! etcd's error messages are more specific than its gRPC codes, and its clients compare the
+//! message. This file does so too, and uses the code only for an unknown message. Deliberately not
+//! here: exit codes, which the agent defines.
 
 use thiserror::Error;
 use tonic::{Code, ConnectError, Status};
@@ -13,63 +13,64 @@ use kat_proto::report::causes;
 
 pub(crate) const LEASE_GONE: &str = "etcdserver: requested lease not found";
 
-/// The end of the text of a failed write that may have been applied.
+/// The suffix of the error message of a failed write that may have been applied.
 const MAYBE_APPLIED: &str = " (it may have been applied)";
 
-/// The start of the text of a call on a session that has ended.
+/// The prefix of the error message of a call on a session that has ended.
 pub(crate) const SESSION_ENDED: &str = "the session has ended";
 
-/// What a call of the store returns.
+/// The result of a call to the store.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
-    /// The call makes no sense: the caller's code must change. The exception is a call on a session
+    /// The call is invalid: the caller's code must change. The exception is a call on a session
     /// that has ended, which [`Error::is_session_lost`] identifies.
     #[error("{what}")]
     Misuse {
-        /// What makes no sense.
+        /// A description of the mistake.
         what: String,
     },
-    /// The history that was asked for is gone: list again.
+    /// The requested revision has been compacted: list the keys again.
     #[error("the history before revision {compact_revision} has been compacted")]
     Compacted {
-        /// The oldest revision that is left, or the lowest that it can be.
+        /// The oldest revision that is still available, or a lower bound for that revision.
         compact_revision: Revision,
     },
-    /// Not now: wait and try again.
+    /// The store cannot serve the call at present: wait and retry.
     #[error("{why}: {detail}{}", if *.maybe_applied { MAYBE_APPLIED } else { "" })]
     Unavailable {
-        /// What is in the way.
+        /// The reason why the store is unavailable.
         why: Obstacle,
-        /// Whether it was a write that may have reached the store.
+        /// Whether the call was a write that may have reached the store.
         maybe_applied: bool,
-        /// What was being done, where, and what came back.
+        /// The operation, the endpoint, and the underlying error message.
         detail: String,
     },
-    /// The caller is not authenticated, or lacks a right.
+    /// The caller is not authenticated, or lacks a permission.
     #[error("{why}: {detail}")]
     Denied {
-        /// What is missing.
+        /// Whether authentication or authorization failed.
         why: Denial,
-        /// What was being done, where, and what came back.
+        /// The operation, the endpoint, and the server's error message.
         detail: String,
     },
-    /// The store is in a state that only its operator can mend.
+    /// The store is in a state that only its operator can fix.
     #[error("{why}: {detail}")]
     Operator {
-        /// What is wrong with it.
+        /// The problem that the operator must fix.
         why: Fault,
-        /// What was being done, where, and what came back.
+        /// The operation, the endpoint, and the server's error message.
         detail: String,
     },
-    /// The client was closed. Watches and campaigns also end so when their embedded member stops.
+    /// The client was closed. Watches and campaigns also end with this error when their embedded
+    /// member stops.
     #[error("the store is closed")]
     Closed,
 }
 
-/// What is in the way of a call.
+/// The reason why the store is temporarily unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Obstacle {
     /// No endpoint answers, the connection broke, or the server refuses the client certificate.
@@ -78,52 +79,52 @@ pub enum Obstacle {
     /// The store answers, but has no raft leader.
     #[error("store without quorum")]
     NoQuorum,
-    /// No answer came in time.
+    /// No response arrived before the deadline.
     #[error("timed out")]
     TimedOut,
-    /// The store has too much to do.
+    /// The store refused the request because of its load.
     #[error("store overloaded")]
     Overloaded,
 }
 
-/// What the caller lacks.
+/// The reason why a call was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Denial {
-    /// A right.
+    /// The user lacks a permission.
     #[error("permission denied")]
     Permission,
-    /// An identity that the store believes.
+    /// The credentials or the auth token are missing or invalid.
     #[error("not authenticated")]
     Identity,
 }
 
-/// What is wrong with the store.
+/// A problem of the store that needs its operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Fault {
-    /// Its quota is used up, or that of a prefix.
+    /// The store's quota, or a prefix's quota, is used up.
     #[error("store out of space")]
     NoSpace,
-    /// Its members disagree about their data.
+    /// The store's members disagree about their data.
     #[error("store corrupt")]
     Corrupt,
-    /// It belongs to another cluster.
+    /// The endpoint belongs to another cluster.
     #[error("wrong cluster")]
     ClusterMismatch,
-    /// The member that was asked is no longer part of it.
+    /// The member at the endpoint has been removed from the cluster.
     #[error("member removed")]
     Removed,
 }
 
-/// What an answer of the store means, before it is known what was asked.
+/// The class of a gRPC error, regardless of whether the request was a read or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
     Misuse,
     Compacted,
-    /// With whether the request may have got as far as the log.
+    /// The store is unavailable. The flag is true if the request may have reached the raft log.
     Unavailable(Obstacle, bool),
     Denied(Denial),
     Operator(Fault),
-    /// etcd applies the write that crosses its quota, and then reports this.
+    /// The quota is used up. etcd applies the write that crosses its quota, and then fails it.
     QuotaExceeded,
 }
 
@@ -132,13 +133,13 @@ impl Error {
         Error::Misuse { what: what.into() }
     }
 
-    /// A stored key that is no text.
+    /// Returns the error for a stored key that is not UTF-8.
     pub(crate) fn not_text(key: &[u8]) -> Error {
         let key = String::from_utf8_lossy(key);
         Error::misuse(format!("the store holds a key that is not UTF-8: {key:?}"))
     }
 
-    /// Whether the same call may succeed later.
+    /// Returns whether the failure is temporary, so that a retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Error::Unavailable { .. })
     }
@@ -170,7 +171,7 @@ impl Error {
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(&guess))
     }
 
-    /// No answer within the deadline; `doing` names what was waited for.
+    /// Returns the error for a missed deadline. `doing` names the operation.
     pub(crate) fn timed_out(doing: &str, is_write: bool) -> Error {
         Error::Unavailable {
             why: Obstacle::TimedOut,
@@ -179,7 +180,7 @@ impl Error {
         }
     }
 
-    /// What the client library reports.
+    /// Converts an error of the `etcd_client` crate. `doing` names the operation.
     pub(crate) fn from_client(error: &etcd_client::Error, doing: &str, is_write: bool) -> Error {
         match error {
             etcd_client::Error::GRpcStatus(status) => {
@@ -215,7 +216,7 @@ impl Meaning {
     }
 }
 
-/// The text of a status, with what lies under it where the text is a category.
+/// Returns the message of a gRPC status, followed by those of its causes that add information.
 fn said(status: &Status) -> String {
     let mut said = status.message().to_owned();
     for cause in causes(status).skip(1) {
@@ -234,12 +235,12 @@ fn meaning(status: &Status) -> Meaning {
     by_text(status.message()).unwrap_or_else(|| by_code(status.code()))
 }
 
-/// Whether the connection itself failed, so that no request left.
+/// Returns whether connecting failed, so that the request was never sent.
 fn never_sent(status: &Status) -> bool {
     causes(status).any(<dyn std::error::Error>::is::<ConnectError>)
 }
 
-/// Whether a session with the store is over, so that signing in again may help.
+/// Returns whether the auth token is missing or outdated, so that a new login may help.
 pub(crate) fn is_stale_identity(error: &Error) -> bool {
     const STALE: [&str; 3] =
         ["invalid auth token", "revision of auth store is old", "user name is empty"];
@@ -247,13 +248,13 @@ pub(crate) fn is_stale_identity(error: &Error) -> bool {
         if STALE.iter().any(|text| detail.ends_with(text)))
 }
 
-/// Whether the store keeps no accounts, so that signing in is not needed.
+/// Returns whether the error says that authentication is disabled, so that no login is needed.
 pub(crate) fn is_auth_off(error: &etcd_client::Error) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status)
         if status.message() == "etcdserver: authentication is not enabled")
 }
 
-/// Whether the lease that a write named does not exist.
+/// Returns whether the error says that the request's lease does not exist.
 pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status) if status.message() == LEASE_GONE)
 }
@@ -311,7 +312,7 @@ fn by_code(code: Code) -> Meaning {
         Code::DataLoss => Meaning::Operator(Fault::Corrupt),
         Code::ResourceExhausted => Meaning::Unavailable(Obstacle::Overloaded, true),
         Code::DeadlineExceeded => Meaning::Unavailable(Obstacle::TimedOut, true),
-        // A connection that breaks has many codes.
+        // A broken connection can produce many different codes.
         _ => Meaning::Unavailable(Obstacle::Unreachable, true),
     }
 }

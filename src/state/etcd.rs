@@ -1,8 +1,8 @@
 //! [`EtcdStore`]: implements [`StateStore`] with an etcd client.
 //!
-//! The embedded store is reached over a channel in memory, any other over TCP
-//! or a unix socket; nothing else differs. Deliberately not here: retries and
-//! deadlines (`connection.rs`), watches and elections, which have their own files.
+//! An embedded store is reached over an in-memory channel, and any other store over TCP or a unix
+//! socket; nothing else differs. Deliberately not here: retries and deadlines (`connection.rs`),
+//! watches and elections, which have their own files.
 
 use std::sync::Arc;
 
@@ -35,19 +35,20 @@ use kat_proto::ids::{LeaseId, Revision};
 
 /// A client of a store that speaks etcd's v3 API. Clones share its connections and its login.
 ///
-/// The result of a call lives until it is dropped, or until [`close`](StateStore::close).
+/// A watch, view, session, lock or leadership lives until it is dropped, or until
+/// [`close`](StateStore::close).
 #[derive(Clone, Debug)]
 pub struct EtcdStore(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// Taken away by `close`.
+    /// `None` after `close`.
     connection: Mutex<Option<Connection>>,
     scope: Scope,
     candidacy: Mutex<Option<Candidacy>>,
 }
 
-/// The client's part in the nodes' election. The next one may begin once the token is cancelled.
+/// The client's candidacy in the nodes' election. A new one may begin once `ended` is cancelled.
 #[derive(Debug)]
 struct Candidacy {
     ended: CancellationToken,
@@ -55,11 +56,11 @@ struct Candidacy {
 }
 
 impl EtcdStore {
-    /// Prepares to reach a store at one of `endpoints`, without calling any. An `https` endpoint
+    /// Creates a client for the store at `endpoints`, without connecting yet. An `https` endpoint
     /// needs a certificate from one of the system's CAs.
     ///
-    /// Must run within the async runtime. A store that cannot be reached shows
-    /// in the calls, as [`Error::Unavailable`].
+    /// Must run within the async runtime. If the store is unreachable, later calls fail with
+    /// [`Error::Unavailable`].
     pub fn connect(endpoints: &[String], options: Options) -> Result<EtcdStore> {
         Ok(EtcdStore::new(dialers(endpoints, None)?, options, Scope::default()))
     }
@@ -74,20 +75,20 @@ impl EtcdStore {
         Ok(EtcdStore::new(dialers(endpoints, Some(tls))?, options, Scope::default()))
     }
 
-    /// Reaches a store over a channel that leads to it.
+    /// Creates a client that uses an existing gRPC channel to a store.
     pub fn over(channel: &Channel) -> EtcdStore {
         EtcdStore::within(&Scope::default(), channel)
     }
 
-    /// Reaches an embedded member, whose stop ends the scope.
+    /// Creates a client of an embedded member. The member ends `scope` when it stops.
     #[doc(hidden)]
     pub fn within(scope: &Scope, channel: &Channel) -> EtcdStore {
         let endpoint = ("the embedded store".to_owned(), Dialer::from(channel.clone()));
         EtcdStore::new(vec![endpoint], Options::default(), scope.inner())
     }
 
-    /// Reaches a store over one of several channels, each with the name of its endpoint.
-    /// There must be at least one.
+    /// Creates a client that fails over between existing gRPC channels, each given with the name of
+    /// its endpoint. There must be at least one channel.
     pub fn over_each(channels: &[(String, Channel)], options: Options) -> EtcdStore {
         let endpoints = channels.iter().cloned().map(|(name, channel)| (name, channel.into()));
         EtcdStore::new(endpoints.collect(), options, Scope::default())
@@ -102,7 +103,7 @@ impl EtcdStore {
         self.connection()?.read(&format!("count {prefix:?}"), call).await
     }
 
-    /// Returns the keys that start with `prefix` as pages, without a call.
+    /// Returns a pager over the keys that start with `prefix`. Sends no request yet.
     pub fn list_pages(&self, prefix: &str) -> Pages {
         Pages::new(self.connection(), prefix, |kv| Some(key_value(kv)))
     }
@@ -121,7 +122,7 @@ impl EtcdStore {
     }
 
     /// Reads a key, and stores the value that `change` returns if the key is still unchanged.
-    /// If `change` returns `None`, nothing is written. Returns the key as the call has left it.
+    /// If `change` returns `None`, nothing is written. Returns the key's state after the call.
     ///
     /// Only a failed compare runs `change` again, with the newer key. Every error ends the call,
     /// also one that [may have been applied](Error::maybe_applied). Like `put`, the write detaches
@@ -157,7 +158,7 @@ impl EtcdStore {
         self.connection().map(raw::client)
     }
 
-    /// Lists a prefix, and keeps that copy current.
+    /// Lists the keys of a prefix into an in-memory copy, which a watch keeps current.
     pub async fn view(&self, prefix: &str) -> Result<View> {
         View::open(self.connection()?, prefix).await
     }
@@ -167,13 +168,13 @@ impl EtcdStore {
         Session::begin(self.connection()?, ttl_seconds).await
     }
 
-    /// Returns the election with this name, without a call. Its keys begin with `name/`.
+    /// Returns the election called `name`, without sending a request. Its keys begin with `name/`.
     pub fn election(&self, name: &str) -> Election {
         Election::new(self.connection(), name)
     }
 
-    /// Waits without limit for the lock that `etcdctl lock NAME` takes. Two calls exclude each
-    /// other, also on one client. Dropping the future leaves the queue.
+    /// Waits without a timeout for the lock that `etcdctl lock NAME` takes. Two calls exclude each
+    /// other, even on one client. Dropping the future leaves the lock's queue.
     pub async fn lock(&self, name: &str, ttl_seconds: i64) -> Result<Lock> {
         let held = self.election(name).campaign("", ttl_seconds).await?;
         Ok(Lock { lost: held.lost.clone(), held })
@@ -186,7 +187,7 @@ impl EtcdStore {
         Ok(held.map(|held| Lock { lost: held.lost.clone(), held: Elected(held) }))
     }
 
-    /// Gives later leases ids that differ from this one only in the last 16 bits.
+    /// Numbers later leases consecutively from `first`, changing only the low 16 bits of the ID.
     #[doc(hidden)]
     pub fn number_leases(&self, first: LeaseId) {
         self.connection().iter().for_each(|connection| connection.number_leases(first));

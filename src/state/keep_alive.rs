@@ -25,27 +25,28 @@ use kat_net::channel::Dialer;
 use kat_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kat_proto::ids::LeaseId;
 
-/// The time for the server to end a stream that has no leases left. etcd 3.5 and 3.6 count a stream
-/// that the client resets as a failed call.
+/// How long the client waits for the server to end a stream that has no leases left. etcd 3.5 and
+/// 3.6 count a stream that the client resets as a failed call.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On an open stream, etcd's gRPC proxy answers only at its own next renewal, which drifts by up to
-/// 500 ms each time. A short lease cannot wait for that, so a late response closes its stream.
+/// The longest TTL for which a late keep-alive response closes its stream. On an open stream,
+/// etcd's gRPC proxy answers only at its own next renewal, which drifts by up to 500 ms each time.
+/// A short lease cannot wait that long.
 const SHORT_TTL: Duration = Duration::from_secs(5);
 const LATE_AFTER: Duration = Duration::from_millis(100);
 
 /// The keep-alive streams of one endpoint.
 pub(crate) struct KeepAliveStreams {
-    /// The connection of the first stream. The grant of the lease has usually made it.
+    /// The connection of the first stream. The lease grant has usually established it already.
     leases: Channel,
     dial: Dialer,
-    /// The first entry is the stream on `leases`.
+    /// The endpoint's streams. The first entry is the stream on the `leases` connection.
     streams: Mutex<Vec<Weak<SharedStream>>>,
     /// The time of the last attempt to open an idle stream.
     standby_opened: Mutex<Option<Instant>>,
 }
 
-/// The keep-alives of one lease. It holds the streams that it has used open.
+/// The sender of one lease's keep-alives. It holds open the streams that it has used.
 pub(crate) struct Renewer {
     lease: LeaseId,
     pub(crate) ttl: Duration,
@@ -54,15 +55,15 @@ pub(crate) struct Renewer {
 }
 
 struct SharedStream {
-    /// `None` after the client has closed its side.
+    /// The request sender; `None` after the client has closed its side of the stream.
     requests: Mutex<Option<mpsc::UnboundedSender<LeaseKeepAliveRequest>>>,
-    /// `None` after the stream has failed.
+    /// The unanswered keep-alives by lease ID; `None` after the stream has failed.
     unanswered: Mutex<Option<BTreeMap<i64, Renewal>>>,
     _in_use: DropGuard,
 }
 
-/// An unanswered keep-alive. A stream has at most one for a lease, so the response to an earlier
-/// one is never taken for that of a later one.
+/// An unanswered keep-alive. A stream has at most one per lease, so the response to an earlier
+/// keep-alive is never mistaken for the response to a later one.
 struct Renewal {
     sent: Instant,
     recipient: oneshot::Sender<Result<Duration, Status>>,
@@ -92,7 +93,8 @@ impl Renewer {
         acknowledgement.await.unwrap_or_else(|_| Err(duplex::ended()))
     }
 
-    /// Holds an idle stream to an endpoint. All leases together open one in a quarter of the TTL.
+    /// Holds an idle stream to an endpoint open, for a fast failover. All leases together open at
+    /// most one such stream per quarter of the TTL.
     pub(crate) fn stand_by(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
         let (mut streams, mut opened) = (at.streams.lock(), at.standby_opened.lock());
         if let Some(stream) = streams[0].upgrade().filter(|it| it.is_open()) {
@@ -167,7 +169,8 @@ impl SharedStream {
             && self.requests.lock().as_ref().is_some_and(|it| !it.is_closed())
     }
 
-    /// Sends a keep-alive, unless the stream has failed or has not answered the lease's last one.
+    /// Sends a keep-alive. Returns `None` if the stream has failed, or has not answered the lease's
+    /// previous keep-alive.
     fn send(&self, LeaseId(id): LeaseId, ttl: Duration) -> Option<Acknowledgement> {
         let mut unanswered = self.unanswered.lock();
         if let Some(earlier) = unanswered.as_ref()?.get(&id) {
@@ -184,7 +187,7 @@ impl SharedStream {
     }
 }
 
-/// Passes the responses of a stream to their leases, until the server ends it.
+/// Passes each response to the lease that waits for it, until the server ends the stream.
 async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepAliveResponse>) {
     let failure = loop {
         let LeaseKeepAliveResponse { id, ttl, .. } = match responses.next().await {

@@ -14,7 +14,7 @@ pub(crate) fn revision(header: Option<&etcd_client::ResponseHeader>) -> Revision
     Revision(header.map_or(0, etcd_client::ResponseHeader::revision))
 }
 
-/// Translates a key with its value; an error if the key is not text.
+/// Converts etcd's key-value pair to a `KV`. Fails if the key is not UTF-8.
 pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
     let key = kv.key_str().ok().ok_or_else(|| Error::not_text(kv.key()))?.to_owned();
     Ok(KV { key, value: kv.value().to_vec(), version: Revision(kv.mod_revision()) })
@@ -25,18 +25,18 @@ pub(crate) fn first_key(prefix: &str) -> &[u8] {
     if prefix.is_empty() { &[0] } else { prefix.as_bytes() }
 }
 
-/// The first key that does not start with `prefix`, in etcd's terms.
+/// Returns the `range_end` that selects all keys that start with `prefix`.
 pub(crate) fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     match end.last_mut() {
-        // No byte of UTF-8 is the largest there is.
+        // UTF-8 never contains 0xff, so this cannot overflow.
         Some(last) => *last += 1,
         None => end.push(0),
     }
     end
 }
 
-/// Runs a transaction whose puts have this lease; 0 is none.
+/// Runs a transaction whose puts attach their keys to `lease`; 0 means no lease.
 pub(crate) async fn transact(
     connection: &Connection,
     checks: &[Compare],
@@ -51,7 +51,7 @@ pub(crate) async fn transact(
     let call = |mut clients: Clients| async move {
         clients.kv.txn(transaction(checks, branches, lease)).await
     };
-    // One that only reads may be sent twice.
+    // A read-only transaction is safe to send twice.
     let is_read = branches.into_iter().flatten().all(|op| op.op_type == OpType::Get);
     let answer = match is_read {
         true => connection.read("transaction", call).await?,

@@ -1,4 +1,4 @@
-//! [`Leadership`] and [`Lock`]: what the first candidate of a queue holds.
+//! [`Leadership`] and [`Lock`]: the handles that the winner of an election or a lock holds.
 
 use std::ops::Deref;
 
@@ -19,22 +19,23 @@ pub struct Leadership {
     pub lost: CancellationToken,
     /// The election key.
     pub key: String,
-    /// The revision at which the key was written, once and for all.
+    /// The revision at which the election key was created. The key is never rewritten.
     pub create_revision: Revision,
-    /// The lease that the key depends on.
+    /// The lease that the election key is attached to.
     pub lease_id: LeaseId,
-    /// What the key says: the leader's name.
+    /// The leader's name, which is the value of the election key.
     pub leader_id: String,
     pub(crate) lease: Lease,
 }
 
 impl Leadership {
-    /// Why leadership ended; `None` while it lasts.
+    /// Returns why the leadership ended; `None` while it lasts.
     pub fn lost_reason(&self) -> Option<LostReason> {
         self.lease.tenure.reason()
     }
 
-    /// The check that a write needs so that only the true leader makes it.
+    /// Returns a fencing condition: a transaction with it succeeds only while this leader's
+    /// election key exists.
     pub fn fence(&self) -> Compare {
         Compare { key: self.key.clone(), expected_version: self.create_revision }
     }
@@ -45,8 +46,8 @@ impl Leadership {
     }
 }
 
-/// The [`Leadership`] of a named election, which no client holds. A `move` block takes all of it,
-/// even if it names only a field.
+/// The [`Leadership`] of a named election. The client keeps no clone of it. A `move` block captures
+/// the whole value, even if the block names only a field.
 #[derive(Clone, Debug)]
 #[must_use = "dropping it resigns"]
 pub struct Elected(pub(crate) Leadership);
@@ -74,7 +75,8 @@ impl Lock {
         self.held.lost_reason()
     }
 
-    /// Returns the check that a write needs so that only the holder makes it.
+    /// Returns a fencing condition: a transaction with it succeeds only while the holder's lock key
+    /// exists.
     pub fn fence(&self) -> Compare {
         self.held.fence()
     }
@@ -85,7 +87,7 @@ impl Lock {
     }
 }
 
-/// Makes a `move` block take the whole value, even if it names only `lost`.
+/// Makes a `move` block capture the whole lock, even if the block names only `lost`.
 impl Drop for Lock {
     fn drop(&mut self) {}
 }

@@ -1,9 +1,9 @@
 //! [`Lease`]: the task that grants a lease, renews it and revokes it, and the signal of its loss.
 //!
 //! - The task revokes only after `lost` is cancelled, so the holder stops before its keys go.
-//! - No caller's future takes part in that, so dropping one leaves nothing behind.
-//! - The store counts the TTL from the moment at which it handles a renewal. The task counts it
-//!   from the sending, on a clock that runs during a suspend, and so its time runs out first.
+//! - The task does not depend on any caller's future, so dropping a future leaks no lease.
+//! - The store counts the TTL from the moment at which it handles a renewal. The task counts from
+//!   when it sent the renewal, on a clock that runs during a suspend, so the task expires first.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -21,14 +21,15 @@ use crate::keep_alive::Renewer;
 use crate::route::Clients;
 use kat_proto::ids::LeaseId;
 
-/// How long a suspend may go unnoticed after the machine wakes up, because the
-/// runtime's timers stand still in the meantime.
+/// The interval between checks of the boot clock. It bounds how long a suspend goes unnoticed after
+/// the machine wakes up, because the runtime's timers stand still during a suspend.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// When a keep-alive that failed is tried again.
+/// The delay before a failed keep-alive is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// The holder gives up a tenth of the TTL early, and at most this: its timer may be late.
+/// The cap on how early the holder gives up an unrenewed lease. The margin is a tenth of the TTL,
+/// and allows for a late timer.
 const MARGIN_MAX: Duration = Duration::from_millis(500);
-/// How long a revocation is repeated: a cluster that returns gives each lease a new TTL.
+/// How long a failed revocation is retried: a cluster that recovers resets each lease's TTL.
 const REVOKE_WITHIN: Duration = Duration::from_secs(600);
 
 /// Why a leadership, a lock or a session ended.
@@ -38,16 +39,16 @@ pub enum LostReason {
     LeaseExpired,
     /// The election key was deleted, by an operator or another program.
     KeyDeleted,
-    /// No keep-alive was acknowledged for as long as the lease lives.
+    /// No keep-alive was acknowledged within the lease's TTL.
     ConnectionLost,
-    /// The holder gave it up, or dropped it.
+    /// The holder resigned, unlocked or closed the session, or dropped the handle.
     Resigned,
     /// The client was closed, or its embedded member has stopped.
     Shutdown,
 }
 
 impl LostReason {
-    /// The reason as logs and status show it.
+    /// Returns the reason's name in logs and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             LostReason::LeaseExpired => "lease_expired",
@@ -71,7 +72,7 @@ impl fmt::Display for LostReason {
     }
 }
 
-/// Whether a lease is still held, and if not, why. The first reason stays.
+/// Whether a lease is still held, and if not, why. Only the first reason is recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct Tenure {
     pub(crate) lost: CancellationToken,
@@ -105,17 +106,18 @@ impl Tenure {
 pub(crate) struct Lease {
     pub(crate) id: LeaseId,
     pub(crate) tenure: Tenure,
-    /// The result of the first attempt to revoke it.
+    /// The result of the first attempt to revoke the lease.
     revoked: watch::Receiver<Option<Result<()>>>,
     _held: Arc<DropGuard>,
 }
 
-// A `Leadership` has both traits, whichever locks tokio is built with.
+// Keeps `Leadership` unwind-safe, whichever lock implementation tokio is built with.
 impl std::panic::UnwindSafe for Lease {}
 impl std::panic::RefUnwindSafe for Lease {}
 
 impl Lease {
-    /// Grants a lease that also ends with `parent`, a descendant of the connection's scope.
+    /// Grants a lease that also ends when `parent` is cancelled. `parent` must descend from the
+    /// token of the connection's scope.
     pub(crate) async fn grant(
         connection: &Connection,
         ttl_seconds: i64,
@@ -149,7 +151,7 @@ impl Lease {
     }
 }
 
-/// Whether the store still knows the lease.
+/// Returns whether the lease still exists in the store.
 pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
     let doing = format!("read lease {lease}");
     let call = |mut clients: Clients| async move {
@@ -164,7 +166,7 @@ struct Keeper {
     on_revoked: watch::Sender<Option<Result<()>>>,
 }
 
-/// The handles may outlive the runtime of the task.
+/// Ends the lease when its task is dropped: the lease's handles may outlive the task's runtime.
 impl Drop for Keeper {
     fn drop(&mut self) {
         self.tenure.end(LostReason::Shutdown);
@@ -201,7 +203,7 @@ impl Keeper {
         }
     }
 
-    /// Renews the lease after each third of its TTL, until it is lost.
+    /// Renews the lease after each third of its TTL. Returns the reason once the lease is lost.
     async fn keep(&self, lease: LeaseId, ttl: Duration, mut sent: Duration) -> LostReason {
         let renewer = Renewer::new(lease, ttl, self.connection.scope().clone());
         let mut due = sent + ttl / 3;
@@ -226,7 +228,8 @@ impl Keeper {
         }
     }
 
-    /// Returns when the keep-alive was sent; `None` if the lease is gone.
+    /// Sends a keep-alive at time `due`. Returns the boot-clock time from which the renewed TTL
+    /// counts, or `None` if the lease is gone.
     async fn renew(
         &self,
         renewer: &Renewer,
@@ -254,7 +257,7 @@ impl Keeper {
     }
 }
 
-/// Time since the machine started, suspends included.
+/// Returns the time since the machine booted, including suspends.
 fn boot_time() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).expect("the clock begins at zero");

@@ -16,7 +16,7 @@
 //! - A failed or late read also goes to another endpoint. A write that may have arrived is not
 //!   sent twice, and its error says so.
 //! - A watch survives reconnects without missing or repeating an event. Watches share their
-//!   streams, and an unread one delays nothing.
+//!   streams, and an unread watch delays no other watch.
 //! - A [`WatchStream`], [`View`], [`Session`], [`Lock`] or [`Leadership`] lives until it is
 //!   dropped, or until the client is closed. Dropping the client does not end it.
 //! - The holder of a leadership or a lock learns of its loss before another candidate can win,

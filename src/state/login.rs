@@ -1,7 +1,8 @@
-//! [`Login`]: the one token of a client, for all its calls and endpoints.
+//! [`Login`]: the single auth token that a client uses for all its calls and endpoints.
 //!
-//! A login runs as a task, and all calls that need it share its result, also a refusal: the server
-//! hashes the password each time. A login that hangs at one endpoint delays no call at another.
+//! A login runs as a task. All calls that need it share its result, even a refusal, because the
+//! server hashes the password for each login. A login that hangs at one endpoint delays no call at
+//! another endpoint.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,10 +18,10 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result, is_auth_off};
 
-/// A user of the store.
+/// The name and password of a user of the store.
 #[derive(Clone)]
 pub struct Credentials {
-    /// The name.
+    /// The user name.
     pub user: String,
     /// The password; never printed.
     pub password: String,
@@ -42,7 +43,7 @@ pub(crate) struct Login {
 
 #[derive(Default)]
 struct State {
-    /// `None` while authentication is off.
+    /// The auth token; `None` while authentication is off.
     token: Option<HeaderValue>,
     /// The count of successful logins, which identifies the token.
     number: u64,
@@ -60,7 +61,8 @@ impl Login {
         self.state.lock().token.clone()
     }
 
-    /// Logs in at an endpoint unless the token is valid. Returns the number of the token.
+    /// Logs in at the endpoint `name`, unless the token is valid. Returns the token's serial
+    /// number.
     pub(crate) async fn ensure(self: &Arc<Self>, name: &str, auth: &AuthClient) -> Result<u64> {
         let running = {
             let mut state = self.state.lock();
@@ -72,7 +74,7 @@ impl Login {
         running.await
     }
 
-    /// Logs in without delaying any call, unless a newer token has replaced this one.
+    /// Logs in again in the background, unless a newer token has replaced token `number`.
     pub(crate) fn refresh(self: &Arc<Self>, number: u64, name: &str, auth: &AuthClient) {
         let mut state = self.state.lock();
         if state.number == number {
@@ -80,7 +82,7 @@ impl Login {
         }
     }
 
-    /// Makes the next call log in, unless a newer token has replaced this one.
+    /// Makes the next call log in, unless a newer token has replaced token `number`.
     pub(crate) fn reject(&self, number: u64) {
         let mut state = self.state.lock();
         state.is_valid &= state.number != number;

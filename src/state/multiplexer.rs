@@ -1,7 +1,7 @@
 //! [`Multiplexer`]: runs a group of watchers of an endpoint on one gRPC stream.
 //!
-//! Proxies allow about 100 streams on a connection. The task of the stream never waits for a
-//! [`Watcher`], so the owner of one must read it promptly, or drop it.
+//! Proxies allow about 100 streams on a connection. The stream's task never waits for a
+//! [`Watcher`], so a watcher's owner must read it promptly, or drop it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,16 +24,19 @@ use kat_proto::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 
-/// The first watch id. A server that chooses the ids itself counts from 0, and so is noticed.
+/// The base of the client's watch IDs. A server that assigns its own IDs counts from 0, so the
+/// client can detect such a server.
 const ID_FIRST: i64 = 1 << 40;
 
-/// The id of a refusal, and of a progress notification for the whole stream.
+/// The watch ID in a refused creation, and in a progress notification for the whole stream.
 const NO_ID: i64 = -1;
 
-/// The cancelled watchers, beyond the number of open ones, that end a stream of [`Group::Resumed`].
+/// A stream of [`Group::Resumed`] is replaced once its cancelled watchers outnumber its open
+/// watchers by more than this count.
 const CANCELLED_MAX: usize = 8;
 
-/// The bytes that arrive before a confirmation, from which a stream counts as congested.
+/// A stream counts as congested if more bytes than this arrive while a new watcher waits for its
+/// confirmation.
 const CONGESTED_BYTES: usize = 64 << 10;
 
 /// The error text of a stream that the client has ended itself. Its endpoint has not failed.
@@ -42,16 +45,17 @@ pub(crate) const STREAM_REPLACED: &str = "the client replaces the watch stream";
 /// The most streams on one connection. A further stream gets a new connection.
 const STREAMS_MAX: usize = 32;
 
-/// The watchers that share a stream.
+/// A class of watchers. Each class has its own stream to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Group {
     Watches,
-    /// A server reports no progress while a watcher of the stream lags or starts in the future.
+    /// The watchers of views, which need progress notifications. A server sends none while any
+    /// watcher of the stream lags or starts at a future revision.
     Views,
     /// Watches that have paused for a slow reader, and may do so again and again. etcd keeps the
     /// unsent events of a cancelled watcher until its stream ends, so this stream is ended early.
     Resumed,
-    /// The queues of locks and elections, which must not wait for a program's large events.
+    /// The watchers of locks and elections, which must not wait for an application's large events.
     Elections,
 }
 
@@ -59,8 +63,8 @@ pub(crate) enum Group {
 pub(crate) struct Multiplexer {
     group: Group,
     dial: Dialer,
-    /// Whether the server ignores the client's watch ids, as etcd's gRPC proxy does. That proxy
-    /// also confirms watchers in any order, so they are then created one at a time.
+    /// Whether the server ignores the client's watch IDs, as etcd's gRPC proxy does. That proxy
+    /// also confirms watchers in any order, so watchers are then created one at a time.
     ignores_ids: Arc<AtomicBool>,
     state: Mutex<State>,
 }
@@ -69,9 +73,9 @@ struct State {
     channel: Channel,
     /// The streams of `channel`. New watchers use the last one; each ends with its last watcher.
     streams: Vec<WeakUnboundedSender<Command>>,
-    /// The bytes that the last stream has received.
+    /// The bytes received on the newest stream.
     received_bytes: Arc<AtomicUsize>,
-    /// The auth token with which the last stream began.
+    /// The auth token with which the newest stream was opened.
     token: Option<HeaderValue>,
     next_id: i64,
 }
@@ -103,8 +107,9 @@ impl Multiplexer {
         Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
     }
 
-    /// Returns a watcher with its first response, which confirms or refuses it. If that response
-    /// has waited for other watchers' events until `late_after`, a new connection is tried too.
+    /// Creates a watcher, and returns it with its first response, which confirms or refuses it. If
+    /// other watchers' events delay that response beyond `late_after`, a new connection is tried
+    /// too.
     pub(crate) async fn watch(
         &self,
         request: &WatchCreateRequest,
@@ -144,7 +149,8 @@ impl Multiplexer {
         }
     }
 
-    /// Gives new watchers a new connection, unless they have left the stream of this counter.
+    /// Moves future watchers to a new connection, unless the stream that `received_bytes` counts
+    /// has already been replaced.
     fn leave_connection(&self, received_bytes: &Arc<AtomicUsize>) {
         let mut state = self.state.lock();
         if Arc::ptr_eq(&state.received_bytes, received_bytes) {
@@ -220,7 +226,7 @@ impl Drop for Watcher {
     }
 }
 
-/// The task of one stream.
+/// The state of the task that runs one gRPC watch stream.
 struct SharedStream {
     group: Group,
     cancelled: usize,
@@ -229,14 +235,15 @@ struct SharedStream {
     requests: UnboundedSender<WatchRequest>,
     ignores_ids: Arc<AtomicBool>,
     unsent: VecDeque<(WatchCreateRequest, Recipient)>,
-    /// The client's ids, in the order of their requests. A refusal has no id, only its position.
+    /// The watchers that await confirmation, with the client's ID, in request order. A refusal has
+    /// no ID, so responses are matched by position.
     unconfirmed: VecDeque<(i64, Recipient)>,
     /// The confirmed watchers, by the server's id.
     watchers: BTreeMap<i64, Recipient>,
-    /// The server's id for each id of the client.
+    /// Maps each of the client's watch IDs to the server's watch ID.
     server_ids: BTreeMap<i64, i64>,
-    /// The watchers that have requested progress. The others do not get that notification: etcd
-    /// before 3.5.13 can send it ahead of events, and a watch would resume after those.
+    /// The watchers that have requested progress. Other watchers do not get the notification: etcd
+    /// before 3.5.13 can send it ahead of events, and a resumed watch would skip those events.
     awaiting_progress: BTreeMap<i64, Recipient>,
 }
 
@@ -336,7 +343,7 @@ impl SharedStream {
         Ok(())
     }
 
-    /// A broken stream shows in its responses.
+    /// Sends a request. Errors are ignored, because a broken stream also fails its responses.
     fn send(&self, request: RequestUnion) {
         self.requests.send(WatchRequest { request_union: Some(request) }).ok();
     }

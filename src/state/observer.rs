@@ -1,7 +1,7 @@
 //! Observes an election: a stream of leaders.
 //!
-//! It keeps the whole queue of candidates, so that it can name the next leader at
-//! the very revision that ends the one before.
+//! The observer keeps the whole queue of candidates, so it can report the next leader at the same
+//! revision that removes the previous leader.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,12 +17,12 @@ use crate::queue::{Leader, Queue};
 use crate::source::{Source, Target};
 use kat_proto::ids::{LeaseId, Revision};
 
-/// The most changes that wait for a slow reader. The watch then pauses until it has read one.
+/// The most leader changes buffered for a slow reader. The watch pauses while the buffer is full.
 const CHANGES_MAX: usize = 256;
 
-/// First who leads now, then every change; `None` means that there is no leader.
+/// A stream of an election's leaders: the current one, then every change. `None` means no leader.
 ///
-/// It survives reconnects. An error is the last item.
+/// The stream survives reconnects. An error is the last item.
 #[derive(Debug)]
 pub struct LeaderStream(mpsc::Receiver<Result<Option<Leader>>>);
 
@@ -34,7 +34,7 @@ impl Stream for LeaderStream {
     }
 }
 
-/// Returns once the current leader is known.
+/// Starts observing the election at `prefix`. Returns once the current leader is known.
 pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderStream> {
     let begun = begin(&connection, prefix, Revision(0)).await?;
     let (sender, receiver) = mpsc::channel(CHANGES_MAX);
@@ -64,7 +64,7 @@ async fn begin(connection: &Connection, prefix: &str, at: Revision) -> Result<(Q
     Ok((queue, Source::open(connection, &target, start).await?))
 }
 
-/// Reports changes until the watch cannot go on.
+/// Sends each change of leader to `leaders`, until an error that a retry cannot fix.
 async fn follow(
     connection: &Connection,
     (mut queue, source): (Queue, Source),

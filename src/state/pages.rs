@@ -9,16 +9,16 @@ use crate::route::Clients;
 use crate::types::{KV, Listing};
 use kat_proto::ids::Revision;
 
-/// The keys of the first page, and the most of a later one.
+/// The key limit of the first page. Later pages grow up to `PAGE_KEYS_MAX` keys.
 const PAGE_KEYS_FIRST: usize = 8;
 const PAGE_KEYS_MAX: usize = 1_000;
-/// The aim for the size of a page, which must arrive within one deadline.
+/// The target size of a page, in bytes. A page must arrive within one request timeout.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// Translates a key of a list, or leaves it out.
+/// A function that converts a listed key, or returns `None` to skip the key.
 type Translate = fn(&KeyValue) -> Option<Result<KV>>;
 
-/// A list that is read one page at a time. All pages are of the first one's revision.
+/// A list of keys that is read one page at a time. All pages use the first page's revision.
 #[derive(Debug)]
 pub struct Pages {
     /// An error if the client was closed.
@@ -27,7 +27,7 @@ pub struct Pages {
     each: Translate,
     /// The first key of the next page; `None` after the last page.
     from: Option<Vec<u8>>,
-    /// 0 before the first page.
+    /// The revision at which all pages are read; 0 before the first page.
     revision: Revision,
     keys_max: usize,
     page_bytes: usize,
@@ -84,7 +84,8 @@ impl Pages {
     }
 }
 
-/// Reads a prefix at one revision, and once more if a compaction or a restore removes that.
+/// Reads all keys of a prefix at one revision. Starts over once if a compaction or a restore
+/// removes that revision.
 pub(crate) async fn list(
     connection: &Connection,
     prefix: &str,

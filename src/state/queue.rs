@@ -1,7 +1,8 @@
 //! [`Queue`]: the candidates of an election or a lock, with the keys of Go's `concurrency` package.
 //!
 //! A candidate writes `NAME/LEASE` with its lease, and the oldest key wins. Keys without a lease,
-//! and those of a longer name, are no candidates: Go would wait for them too, possibly for ever.
+//! and keys of a nested name such as `NAME/a`, are not candidates. Go's package would wait for
+//! those keys too, possibly for ever.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +14,24 @@ use crate::keys::revision;
 use crate::route::Clients;
 use kat_proto::ids::{LeaseId, Revision};
 
-/// A leader, as its election key shows it.
+/// An election's leader, as read from its election key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// The leader's name.
     pub id: String,
     /// The election key.
     pub key: String,
-    /// When the key was created; tells one term of the same leader from another.
+    /// The revision that created the election key. It distinguishes two terms of the same leader.
     pub create_revision: Revision,
 }
 
-/// The candidates at one revision.
+/// The candidates of an election or a lock, at one revision.
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(crate) prefix: String,
     pub(crate) revision: Revision,
     candidates: BTreeMap<String, Leader>,
-    /// The keys without a lease or without a text, when the queue was read.
+    /// The keys that had no lease or were not UTF-8 when the queue was read.
     strays: Vec<KeyValue>,
 }
 
@@ -57,7 +58,7 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Takes the new state of a key. A deleted one has no lease.
+    /// Updates the queue with the new state of a key. A deleted key has lease 0.
     pub(crate) fn apply(
         &mut self,
         key: &[u8],
@@ -82,7 +83,7 @@ impl Queue {
         self.candidates.get(key)
     }
 
-    /// Returns the candidate directly before another one.
+    /// Returns the candidate directly before `own` in the queue.
     pub(crate) fn before(&self, own: &Leader) -> Option<&Leader> {
         let earlier =
             self.candidates.values().filter(|it| it.create_revision < own.create_revision);

@@ -15,7 +15,7 @@ use crate::connection::Connection;
 use crate::error::Error;
 use crate::route::{Clients, Service, client_over};
 
-/// The streams that cannot be sent again, or whose first message may never come.
+/// The streaming RPCs that cannot be retried, or whose first response may never come.
 const STREAMS: [&str; 3] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -32,7 +32,7 @@ pub(crate) fn client(connection: Connection) -> Client {
     })))
 }
 
-/// Sends a request by the rules of a write. An error is the server's own, where there is one.
+/// Sends a request at most once, like a write. Fails with the server's own status if there is one.
 async fn send(connection: Connection, request: Request<Body>) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let (head, message, last) = (&head, &body.collect().await?.to_bytes(), &Mutex::new(None));

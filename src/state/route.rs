@@ -23,21 +23,22 @@ use crate::send_once;
 use crate::traffic::{OF_ATTEMPT, Reconnect, Traffic};
 use kat_net::channel::Dialer;
 
-/// A connection with the layers of this crate.
+/// A gRPC connection as a type-erased tower service, so that middleware can wrap it.
 pub(crate) type Service = BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>;
 
-/// One endpoint. Each of its connections is made by the first request that needs it.
+/// The connections and streams of one endpoint. Each connection is made on first use.
 pub(crate) struct Route {
     pub(crate) name: String,
-    /// The position among the client's endpoints.
+    /// The endpoint's position in the client's list of endpoints.
     pub(crate) index: usize,
-    /// Sends no token: etcd refuses a login with an invalid one.
+    /// The client for logins. It sends no token, because etcd refuses a login with an invalid
+    /// token.
     pub(crate) auth: AuthClient,
-    /// The connection of [`EtcdStore::client`](crate::EtcdStore::client), whose streams may use up
-    /// the server's limit.
+    /// The separate connection for [`EtcdStore::client`](crate::EtcdStore::client), whose streams
+    /// may use up the server's limit of streams per connection.
     pub(crate) raw: Service,
     pub(crate) traffic: Arc<Traffic>,
-    /// Indexed by [`Group`].
+    /// The watch multiplexers, indexed by [`Group`].
     pub(crate) watches: [Multiplexer; 4],
     pub(crate) keep_alives: KeepAliveStreams,
     kv: KvClient,
@@ -45,7 +46,7 @@ pub(crate) struct Route {
     login: Option<Arc<Login>>,
 }
 
-/// The services of one endpoint, for one attempt of a call.
+/// The gRPC clients of one endpoint, for one attempt of a call.
 pub(crate) struct Clients {
     pub(crate) kv: KvClient,
     pub(crate) lease: LeaseClient,
@@ -117,7 +118,7 @@ fn service(channel: Service, login: Option<Arc<Login>>) -> Service {
     Service::new(channel.map_request(prepare))
 }
 
-/// Counts the responses of a service.
+/// Wraps a service so that its responses count in `traffic` and in the current attempt's traffic.
 fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Service {
     let traffic = Arc::clone(traffic);
     Service::new(service.map_future(move |response| {
@@ -131,7 +132,7 @@ fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Se
     }))
 }
 
-/// An ordinary etcd client over a channel to a store.
+/// Returns an ordinary etcd client that uses an existing gRPC channel to a store.
 pub fn client(channel: &Channel) -> Client {
     client_with(etcd_client::Channel::Tonic(channel.clone()))
 }

@@ -9,7 +9,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::error::{Error, Result};
 
-/// The lifetime of watches and sessions.
+/// A shutdown handle that ends a group of watches and sessions together.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     pub(crate) ended: CancellationToken,
@@ -19,8 +19,8 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Ends them, and waits until each session has tried to revoke its lease. A failure is
-    /// returned once.
+    /// Ends the scope's watches and sessions, and waits until each session has tried to revoke its
+    /// lease. A failed revocation is returned only once.
     pub async fn end(&self) -> Result<()> {
         self.ended.cancel();
         self.sessions.close();
@@ -28,14 +28,14 @@ impl Scope {
         self.failure.lock().take().map_or(Ok(()), Err)
     }
 
-    /// Takes the result of a revocation that the end has caused.
+    /// Records a lease revocation that failed during shutdown, so that `end` returns the error.
     pub(crate) fn record(&self, revoked: &Result<()>) {
         if let Err(error) = revoked {
             *self.failure.lock() = Some(error.clone());
         }
     }
 
-    /// Returns a scope that also ends with this one.
+    /// Returns a child scope, which also ends when this scope ends.
     pub(crate) fn inner(&self) -> Scope {
         let (ended, outer) = (self.ended.child_token(), Some(self.sessions.clone()));
         Scope { ended, outer, ..Scope::default() }

@@ -16,13 +16,14 @@ tokio::task_local! {
     static ATTEMPT: (SendOnce, usize);
 }
 
-/// The attempts of one write.
+/// The state shared by the attempts of one write, which lets only one attempt send the request.
 #[derive(Clone, Default)]
 pub(crate) struct SendOnce(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Whether each attempt still runs. The request of an ended one may still wait in its channel.
+    /// Whether each attempt still runs. An ended attempt's request may still be queued in its
+    /// channel.
     is_running: Vec<bool>,
     sender: Option<usize>,
 }

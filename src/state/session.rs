@@ -9,13 +9,13 @@ use crate::lease::{Lease, LostReason};
 use crate::types::{Compare, Op, TxnResult};
 use kat_proto::ids::{LeaseId, Revision};
 
-/// A lease that is kept alive, and owns keys. Dropping the last clone deletes them.
+/// A lease that is kept alive, with its attached keys. Dropping the last clone deletes the keys.
 #[derive(Clone, Debug)]
 #[must_use = "dropping a session deletes its keys"]
 pub struct Session {
     /// Cancelled when the session ends, for whatever reason.
     pub lost: CancellationToken,
-    /// The lease that the keys depend on.
+    /// The lease that the session's keys are attached to.
     pub lease_id: LeaseId,
     lease: Lease,
     connection: Connection,
@@ -27,13 +27,13 @@ impl Session {
         Ok(Session { lost: lease.tenure.lost.clone(), lease_id: lease.id, lease, connection })
     }
 
-    /// Stores a key that ends with the session, and returns the revision of the write.
+    /// Stores a key that is deleted when the session ends, and returns the revision of the write.
     pub async fn put(&self, key: &str, value: &[u8]) -> Result<Revision> {
         Ok(self.do_transaction(&[], &[Op::put(key, value)], &[]).await?.revision)
     }
 
-    /// Runs a transaction whose puts end with the session. After that end, it fails with
-    /// an error for which [`Error::is_session_lost`] is true.
+    /// Runs a transaction whose puts attach their keys to the session's lease. Once the session has
+    /// ended, the call fails with an error for which [`Error::is_session_lost`] is true.
     pub async fn do_transaction(
         &self,
         checks: &[Compare],
@@ -56,14 +56,14 @@ impl Session {
         self.lease.tenure.reason()
     }
 
-    /// Ends the session, and waits until its keys are deleted. If it was lost before, this returns
-    /// at once, and they may stay until the TTL ends.
+    /// Ends the session, and waits until its keys are deleted. If the session was already lost,
+    /// this returns at once, and the keys may stay until the TTL ends.
     pub async fn close(&self) -> Result<()> {
         self.lease.release().await
     }
 }
 
-/// Makes a `move` block take the whole value, even if it names only `lost`.
+/// Makes a `move` block capture the whole session, even if the block names only `lost`.
 impl Drop for Session {
     fn drop(&mut self) {}
 }

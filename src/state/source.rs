@@ -1,4 +1,4 @@
-//! [`Source`]: a watch on one connection. Its user decides how to continue when that breaks.
+//! [`Source`]: a watch on one connection. The caller decides how to resume when the watch breaks.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use kat_proto::mvccpb::{Event, KeyValue};
 /// The shortest wait for a confirmation on a congested stream, before a new connection is tried.
 const LATE_AFTER_MIN: Duration = Duration::from_millis(100);
 
-/// The timeout above which [`Source::reopen`] gives up.
+/// The limit on the growing timeout of [`Source::reopen`], which gives up beyond this limit.
 const REOPEN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The keys of a watch, and what its events contain.
+/// The key or prefix to watch, with the watch's options.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) key: String,
@@ -53,7 +53,8 @@ impl Target {
     }
 }
 
-/// A confirmed watch. Its responses queue without a limit, so a user that stops reading drops it.
+/// A watch that the server has confirmed. Its responses queue without a limit, so a caller that
+/// stops reading must drop the watch.
 pub(crate) struct Source {
     /// The revision of the member when the watch was created.
     pub(crate) created: Revision,
@@ -64,7 +65,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Returns once the store has confirmed the watch.
+    /// Opens a watch from revision `start`. Returns once the store has confirmed the watch.
     pub(crate) async fn open(
         connection: &Connection,
         target: &Target,
@@ -75,8 +76,8 @@ impl Source {
             .await
     }
 
-    /// Opens a watch with a growing timeout. The confirmation waits for the events that other
-    /// watchers of its stream have missed, and each abandoned attempt adds to those.
+    /// Opens a watch with a growing timeout. The confirmation queues after the events that other
+    /// watchers of the stream have missed, and each abandoned attempt adds more such events.
     pub(crate) async fn reopen(
         connection: &Connection,
         target: &Target,
@@ -151,7 +152,7 @@ impl Source {
 }
 
 fn accept(response: WatchResponse) -> Result<WatchResponse, Status> {
-    // A watch is refused in words, which hold the text of a status.
+    // The cancel reason is a formatted gRPC status: extract its message.
     let reason = response.cancel_reason.as_str();
     let text = reason.rsplit_once("desc = ").map_or(reason, |(_, text)| text);
     if response.canceled { Err(Status::unknown(text)) } else { Ok(response) }
@@ -164,7 +165,7 @@ pub(crate) fn last_revision(response: &WatchResponse) -> Revision {
     Revision(last.map_or(of_header, |kv| kv.mod_revision))
 }
 
-/// Translates the events of a response. A key that is not text is left out, and ends no watch.
+/// Converts the events of a response. Skips keys that are not UTF-8, instead of ending the watch.
 pub(crate) fn events(response: &WatchResponse) -> Vec<WatchEvent> {
     let key_value = |kv: &Option<KeyValue>| {
         let KeyValue { key, value, mod_revision, .. } = kv.as_ref()?;

@@ -27,7 +27,7 @@ pub trait StateStore: Send + Sync {
     /// Reads a key; `None` if it does not exist.
     async fn get(&self, key: &str) -> Result<Option<KV>>;
 
-    /// Deletes a key and tells whether it existed.
+    /// Deletes a key, and returns whether it existed.
     async fn delete(&self, key: &str) -> Result<bool>;
 
     /// Reads all keys that start with the bytes of `prefix`, at one revision.
@@ -58,21 +58,22 @@ pub trait StateStore: Send + Sync {
         on_failure: &[Op],
     ) -> Result<TxnResult>;
 
-    /// Waits without limit until this candidate is the KAT Leader.
+    /// Waits without a timeout until this candidate is the KAT Leader, which kat's nodes elect.
     ///
-    /// A client and its clones have one such candidacy; dropping the future withdraws it. This is
-    /// the nodes' election: a program has its own with [`election`](crate::EtcdStore::election).
+    /// A client and its clones have one such candidacy; dropping the future withdraws it. An
+    /// application runs its own election with [`election`](crate::EtcdStore::election).
     async fn campaign(&self, leader_id: &str, lease_ttl_seconds: i64) -> Result<Leadership>;
 
     /// Gives up the candidacy or the leadership, if there is one.
     async fn resign(&self) -> Result<()>;
 
-    /// Names the KAT Leader; `None` if there is no leader.
+    /// Returns the name of the KAT Leader; `None` if there is no leader.
     async fn get_leader(&self) -> Result<Option<String>>;
 
-    /// Follows the leader: first the current one, then every change.
+    /// Returns a stream that yields the current KAT Leader, and then every change of leader.
     async fn observe(&self) -> Result<LeaderStream>;
 
-    /// Ends all that the client and its clones have returned, and revokes their leases; idempotent.
+    /// Ends all watches, views, sessions, locks and leaderships of the client and its clones, and
+    /// revokes their leases. Idempotent.
     async fn close(&self) -> Result<()>;
 }

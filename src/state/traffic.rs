@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
-/// The length of the prefix of a gRPC message: a flag, and the length of the message.
+/// The length of a gRPC message's prefix: the compression flag and the message length.
 const PREFIX_BYTES: u64 = 5;
 
-/// The most bytes of a cancelled response that a connection may go on receiving. Resetting the
-/// stream does not stop the bytes that are already in the buffers of sockets and proxies.
+/// The most outstanding bytes of a cancelled response for which its connection is kept. Resetting
+/// the stream does not stop the bytes that are already in the buffers of sockets and proxies.
 const ABANDONED_BYTES_MAX: u64 = 64 << 10;
 
-/// The time between two comparisons of the responses to one read.
+/// The interval at which the download rates of a read's competing attempts are compared.
 const COMPARE_EVERY: Duration = Duration::from_millis(150);
 
 tokio::task_local! {
@@ -23,7 +23,7 @@ tokio::task_local! {
     pub(crate) static OF_ATTEMPT: Arc<Traffic>;
 }
 
-/// The responses to the unary calls of one endpoint, or to one attempt.
+/// Byte and latency counters for the unary responses of one endpoint, or of one attempt.
 #[derive(Default)]
 pub(crate) struct Traffic(Mutex<Sample>);
 
@@ -36,15 +36,15 @@ pub(crate) struct Sample {
     pub(crate) received_bytes: u64,
     /// The bytes that are still missing from the responses that have begun.
     missing_bytes: u64,
-    /// The time until the last response began.
+    /// The time from the latest answered request to the start of its response.
     pub(crate) latency: Duration,
 }
 
-/// One response, which counts in [`Traffic`] until it is dropped.
+/// A response body that is being received. Its bytes count in [`Traffic`] until it is dropped.
 struct Download {
     traffic: Arc<Traffic>,
     reconnect: Option<Reconnect>,
-    /// `None` before the first chunk.
+    /// The bytes of the response that have not arrived yet; `None` before the first chunk.
     missing_bytes: Option<u64>,
 }
 
@@ -70,8 +70,8 @@ impl Traffic {
 }
 
 impl Sample {
-    /// Returns whether responses have arrived since `before`, which is one `interval` old, and at
-    /// a rate that completes them in the time that is `left`.
+    /// Returns whether response bytes have arrived since the sample `before`, taken one `interval`
+    /// ago, and fast enough to complete the responses within the time `left`.
     pub(crate) fn is_on_time(self, before: Sample, interval: Duration, left: Duration) -> bool {
         let received = u128::from(self.received_bytes - before.received_bytes);
         // A response that began during the interval shows no rate yet.
@@ -107,8 +107,8 @@ impl Drop for Download {
     }
 }
 
-/// Waits until the responses to these attempts compete for bandwidth that only one of them can
-/// use in time. Returns the positions of the attempts that should be cancelled.
+/// Waits until the responses to `attempts` compete for bandwidth, and one of them needs that
+/// bandwidth to meet the deadline. Returns the positions of the other attempts, to be cancelled.
 pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Vec<usize> {
     if attempts.len() < 2 {
         return std::future::pending().await;
@@ -130,8 +130,9 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
     }
 }
 
-/// Chooses the response that ends first, if it needs the bandwidth of its rivals and is on time
-/// with it. Each rival has its missing bytes, and those that it received during `elapsed`.
+/// Returns the position of the response that will finish first, if it needs its rivals' bandwidth
+/// and is on time with that bandwidth. Each rival is its missing bytes, and the bytes that it
+/// received during `elapsed`.
 fn winner(rivals: &[(u64, u64)], elapsed: Duration, left: Duration) -> Option<usize> {
     let micros = |(missing, received): (u64, u64)| {
         (u128::from(missing) * elapsed.as_micros())

@@ -1,8 +1,8 @@
-//! What the store holds and returns: keys, events, transactions and listings.
+//! The client's data types: keys, events, transactions and listings.
 
 use kat_proto::ids::Revision;
 
-/// The prefix under which the KAT Leader is elected; candidates' keys follow a slash.
+/// The key prefix of the KAT Leader election. Each candidate's key is this prefix, `/` and a lease.
 pub const LEADER_ELECTION: &str = "/kat/leader_election";
 
 /// A key with its value.
@@ -10,18 +10,18 @@ pub const LEADER_ELECTION: &str = "/kat/leader_election";
 pub struct KV {
     /// The key, never empty.
     pub key: String,
-    /// The value; an empty one is a value.
+    /// The value, which may be empty.
     pub value: Vec<u8>,
-    /// The revision of the last change of the key.
+    /// The revision of the key's last change: etcd's `mod_revision`.
     pub version: Revision,
 }
 
-/// What happened to a key.
+/// The kind of change in a watch event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted, or its lease ended.
+    /// The key was deleted, or its lease ended.
     Delete,
 }
 
@@ -31,20 +31,20 @@ pub type EventType = EventKind;
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// What happened.
+    /// Whether the key was written or deleted.
     pub kind: EventKind,
-    /// The key after it happened; of a deletion, the revision and no value.
+    /// The key after the change. For a deletion, it has the deletion's revision and an empty value.
     pub kv: KV,
-    /// The key before: `None` for a first put, or when history has been compacted.
+    /// The key before the change; `None` for a new key, or if that history has been compacted.
     pub prev_kv: Option<KV>,
 }
 
-/// A condition on one key.
+/// A transaction's condition on the version of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// The key.
+    /// The key to check.
     pub key: String,
-    /// The revision of its last change; 0 means that the key must not exist.
+    /// The revision that the key's last change must have; 0 means that the key must not exist.
     pub expected_version: Revision,
 }
 
@@ -55,7 +55,7 @@ impl Compare {
     }
 }
 
-/// What an operation does.
+/// The kind of an operation in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpType {
     /// Writes the value; only the transaction of a session attaches a lease.
@@ -69,9 +69,9 @@ pub enum OpType {
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Op {
-    /// What to do.
+    /// Whether the operation is a put, a delete or a get.
     pub op_type: OpType,
-    /// To which key.
+    /// The key to write, delete or read.
     pub key: String,
     /// The value of a put; ignored otherwise.
     pub value: Vec<u8>,
@@ -94,26 +94,26 @@ impl Op {
     }
 }
 
-/// What one operation of a transaction gave.
+/// The result of one operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// The value was written.
     Put,
-    /// The key is gone.
+    /// The key was deleted, if it existed.
     Delete {
-        /// Whether it was there before.
+        /// Whether the key existed before the deletion.
         existed: bool,
     },
-    /// The key was read.
+    /// The key that was read, or `None` if it does not exist.
     Get(Option<KV>),
 }
 
-/// What a transaction gave.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnResult {
-    /// Whether every check held, and so which branch ran.
+    /// True if every check held and the success branch ran; false if the failure branch ran.
     pub committed: bool,
-    /// The store's revision afterwards.
+    /// The store's revision after the transaction.
     pub revision: Revision,
     /// One result for each operation of the branch that ran.
     pub results: Vec<OpResult>,
@@ -124,6 +124,6 @@ pub struct TxnResult {
 pub struct Listing {
     /// The keys in ascending order.
     pub items: Vec<KV>,
-    /// The revision that they were read at, also of an empty listing.
+    /// The revision at which the keys were read. It is set even if the listing is empty.
     pub revision: Revision,
 }

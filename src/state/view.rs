@@ -1,7 +1,7 @@
 //! [`View`]: a copy of a prefix that a task keeps current.
 //!
-//! The task lists again after every broken watch. It cannot resume one: a restored cluster may have
-//! the same id and the same revisions, with other contents.
+//! The task lists again after every broken watch. It cannot resume the watch: a restored cluster
+//! may have the same ID and the same revisions, with other contents.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,24 +22,26 @@ use crate::source::{Source, Target, events, last_revision};
 use crate::types::{EventKind, KV, Listing, WatchEvent};
 use kat_proto::ids::Revision;
 
-/// The first and the longest wait for an event, before the server is asked for its progress.
+/// The first wait for an event before a progress notification is requested. The wait grows up to
+/// `PROGRESS_AFTER_MAX`.
 const PROGRESS_AFTER_MIN: Duration = Duration::from_millis(5);
 const PROGRESS_AFTER_MAX: Duration = Duration::from_millis(500);
 
-/// The refusals of the certificate in a row that make a view fail. A server that stops can look
-/// like one refusal.
+/// The number of consecutive refusals of the client certificate that make a view fail. A server
+/// that is stopping can look like one refusal.
 const REFUSALS_MIN: u32 = 3;
 
-/// The same for refusals without a TLS alert, which take about 15 s. A TLS proxy also closes
-/// connections in that way while its server restarts.
+/// The number of consecutive suspected certificate refusals, without a TLS alert, that make a view
+/// fail. They take about 15 s. A TLS proxy also closes connections without an alert while its
+/// server restarts.
 const GUESSED_REFUSALS_MIN: u32 = 22;
 
-/// The keys of a prefix, in memory. They are those of one revision, which lags while the cluster
-/// is unreachable: see [`View::status`].
+/// An in-memory copy of the keys of a prefix, kept current by a watch. The copy is always of one
+/// revision, which lags while the cluster is unreachable: see [`View::status`].
 ///
-/// An error such as [`Error::Denied`] ends the view, and every method returns that. While the
-/// cluster refuses the client certificate, the methods return [`Error::Unavailable`], and the view
-/// continues once the certificate's files are renewed.
+/// An error such as [`Error::Denied`] ends the view, and every method then returns that error.
+/// While the cluster refuses the client certificate, the methods return [`Error::Unavailable`], and
+/// the view continues once the certificate's files are renewed.
 #[derive(Debug)]
 pub struct View {
     shared: Arc<Shared>,
@@ -58,14 +60,15 @@ struct State {
     items: BTreeMap<String, KV>,
     /// The revision of the last list or event.
     applied: Revision,
-    /// The highest revision at which the keys are known to be the same.
+    /// The highest revision at which `items` is known to be current.
     revision: Revision,
-    /// For each key that differs from the last report: the reported state, and when it changed.
+    /// For each key that has changed since `changed` last returned: the state reported then, and
+    /// the revision of the change.
     unreported: BTreeMap<String, (Option<KV>, Revision)>,
     has_changed: bool,
     /// The reason why the view has no watch at present.
     outage: Option<Error>,
-    /// The attempts in a row that a refused certificate has ended.
+    /// The number of consecutive attempts that failed because the client certificate was refused.
     refusals: u32,
     /// Whether `changed` has returned a refused certificate during this outage.
     has_reported_refusal: bool,
@@ -73,7 +76,7 @@ struct State {
     error: Option<Error>,
 }
 
-/// Ends the view with its task, which may be dropped with its runtime.
+/// A guard that closes the view when its task is dropped, such as at the runtime's shutdown.
 struct Follower(Arc<Shared>);
 
 impl Drop for Follower {
@@ -120,7 +123,7 @@ impl View {
         self.state()?.outage.clone().map_or(Ok(()), Err)
     }
 
-    /// Waits without limit until the view has all changes up to a revision, such as a write's.
+    /// Waits without a timeout until the view has all changes up to `revision`, such as a write's.
     /// The write may be outside the prefix. With etcd before 3.5.13, this can return too early:
     /// those versions may report progress ahead of events.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
@@ -196,8 +199,8 @@ impl Shared {
         }
     }
 
-    /// Follows a watch until it fails, or until a request for progress has had no answer within
-    /// `timeout`. Only a list can then show the progress of the store.
+    /// Applies a watch's events until the watch fails, or until a progress request has had no
+    /// answer within `timeout`. Only a new list can then show the store's progress.
     async fn apply_events(
         &self,
         mut source: Source,
@@ -261,7 +264,7 @@ impl State {
         self.has_changed = true;
     }
 
-    /// Returns the result of [`View::changed`], or `None` if that must wait.
+    /// Returns the result for [`View::changed`], or `None` if there is nothing to report yet.
     fn take_report(&mut self) -> Result<Option<Vec<WatchEvent>>> {
         let refusal = self.refusal().filter(|_| !self.has_reported_refusal);
         self.has_reported_refusal |= refusal.is_some();

@@ -4,10 +4,10 @@
 //! first revision that it has not delivered yet; when the connection breaks, it
 //! goes on from there at whichever endpoint answers:
 //!
-//! - An answer holds whole revisions, because the watch does not ask for
-//!   fragments; so after its last event the next revision is due.
-//! - A progress notice says that nothing happened up to its revision, and moves
-//!   that point too: a quiet watch does not age into compacted history.
+//! - A response holds whole revisions, because the watch does not ask for fragments. So the watch
+//!   resumes at the revision after the response's last event.
+//! - A progress notification says that nothing happened up to its revision, and also advances the
+//!   resume point. So a quiet watch does not fall into compacted history.
 //! - A full backlog cancels the watcher in the store, which would otherwise block the shared
 //!   stream. When the reader has caught up, the watch resumes as after a broken connection.
 //!
@@ -35,8 +35,8 @@ use kat_proto::ids::Revision;
 
 /// The events of a watch, in the order of their revisions.
 ///
-/// An error is the last item. A connection that breaks is no error: the watch
-/// goes on elsewhere without a gap and without a duplicate.
+/// An error is the last item. A broken connection is not an error: the watch resumes at any
+/// endpoint, without a gap and without a duplicate.
 #[derive(Debug)]
 pub struct WatchStream {
     created: Revision,
@@ -44,12 +44,12 @@ pub struct WatchStream {
     _task: AbortOnDropHandle<()>,
 }
 
-// A panic of the reader leaves the backlog whole.
+// A panic of the reader leaves the backlog consistent.
 impl std::panic::UnwindSafe for WatchStream {}
 impl std::panic::RefUnwindSafe for WatchStream {}
 
 impl WatchStream {
-    /// The store's revision when the watch came to be.
+    /// Returns the store's revision at the time the watch was created.
     pub fn created_revision(&self) -> Revision {
         self.created
     }
@@ -67,7 +67,7 @@ impl Stream for WatchStream {
     }
 }
 
-/// Returns once the store has confirmed the watch.
+/// Opens a watch that resumes after failures. Returns once the store has confirmed the watch.
 pub(crate) async fn open(
     connection: &Connection,
     target: Target,
@@ -95,11 +95,11 @@ struct Pump {
     backlog: Arc<Backlog>,
     /// The first revision that was not delivered yet.
     next: Revision,
-    /// The highest revision that the cluster has shown.
+    /// The highest revision seen in any response from the cluster.
     reached: Revision,
 }
 
-/// The task also ends with its client, and with its runtime.
+/// Ends the stream with `Closed` when the task is dropped, as when its client or runtime ends.
 impl Drop for Pump {
     fn drop(&mut self) {
         self.backlog.end(Error::Closed);
@@ -139,11 +139,12 @@ impl Pump {
         }
     }
 
-    /// Opens the watch again, unless a restore has taken the cluster back: it would skip events.
+    /// Reopens the watch. Fails with `Compacted` if a restore has lowered the cluster's revision,
+    /// because the watch would skip events.
     async fn resume(&self) -> Result<Source> {
         let source = Source::reopen(&self.connection, &self.target, self.next).await?;
         if source.created < self.reached {
-            // The member may only lag.
+            // The member may only be lagging, so check with a linearizable read.
             let call = |mut clients: Clients| async move {
                 let options = Some(GetOptions::new().with_count_only());
                 clients.kv.get(first_key(&self.target.key), options).await
