@@ -1,4 +1,4 @@
-//! Which host names and origins are accepted in requests of browsers.
+//! The host names and origins that the server accepts in browser requests.
 //!
 //! A malicious web page can make a browser on this machine send requests to this server.
 //! The page either sends them across sites, or changes the address of its own host name to
@@ -8,20 +8,20 @@
 
 use http::header::{HeaderMap, HeaderValue, ORIGIN};
 
-/// In a list: any name.
+/// The wildcard that matches any name in the list of a flag.
 const ANY: &str = "*";
 
 /// The local names of this machine; an IPv6 address keeps its brackets if it has no port.
 const LOCAL: [&str; 4] = ["localhost", "127.0.0.1", "::1", "[::1]"];
 
-/// Which requests of browsers are accepted.
+/// The policy that decides which browser requests are accepted, by host name and origin.
 #[derive(Clone, Debug, Default)]
 pub enum Access {
-    /// Requests of pages from this machine, sent to one of its local names: `localhost`,
-    /// `127.0.0.1` and `[::1]`, with any port.
+    /// Accepts only requests from web pages on this machine, sent to `localhost`, `127.0.0.1` or
+    /// `[::1]` with any port.
     #[default]
     Local,
-    /// The names in the lists of the flags that etcd has too.
+    /// Uses the lists of the etcd flags `--host-whitelist` and `--cors`.
     Listed {
         /// Host names that are accepted without TLS.
         hosts: Names,
@@ -31,7 +31,7 @@ pub enum Access {
     },
 }
 
-/// A set of names.
+/// A set of allowed host names or origins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Names {
     /// Every name.
@@ -41,7 +41,7 @@ pub enum Names {
 }
 
 impl Names {
-    /// Reads the list of an etcd flag. There, an empty list and `*` both mean any name.
+    /// Converts the list of an etcd flag, in which an empty list and `*` both mean any name.
     pub fn of_flag(list: Vec<String>) -> Names {
         let is_any = list.is_empty() || list.iter().any(|name| name == ANY);
         if is_any { Names::Any } else { Names::Only(list) }
@@ -72,7 +72,8 @@ impl Access {
         }
     }
 
-    /// The value of `access-control-allow-origin` in the response, if the page may read it.
+    /// Returns the response's `access-control-allow-origin` value, or `None` if the request's
+    /// origin may not read the response.
     pub(crate) fn reader(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let origin = headers.get(ORIGIN);
         match self {
@@ -87,15 +88,15 @@ impl Access {
     }
 }
 
-/// The error for a page from another machine.
+/// The error message for a request from a web page on another host.
 pub(crate) const FOREIGN: &str = "requests from web pages of other hosts are rejected";
 
 fn is_local(host: &str) -> bool {
     LOCAL.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// Whether a page comes from this machine. The origin of a local file or a sandboxed frame
-/// is `null`, which is refused.
+/// Whether an origin is on this machine. The origin of a local file or a sandboxed frame is `null`,
+/// which is refused.
 fn is_local_origin(origin: &HeaderValue) -> bool {
     let origin = origin.to_str().unwrap_or_default();
     let site = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));

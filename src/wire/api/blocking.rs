@@ -1,4 +1,4 @@
-//! Runs a long computation of a call on another thread, and counts its time for that call.
+//! Runs a call's long computation on another thread, and charges the CPU time to the call.
 
 use tonic::Status;
 

@@ -10,38 +10,40 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The most certificates in the table; then the one that expires last is dropped.
+/// The maximum number of certificates in the table. Beyond it, the certificate that expires last is
+/// dropped, preferring those without a connection.
 const CERTIFICATES_MAX: usize = 1024;
-/// How long a certificate counts after its last connection; at most for a quarter of its lifetime,
-/// because a client may get a short-lived one for each run.
+/// How long a certificate counts as in use after its last connection. The time is capped at a
+/// quarter of the certificate's lifetime, because a client may get a short-lived one for each run.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate of a client. Times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientCertificate {
-    /// Its common name.
+    /// The certificate's common name.
     pub name: String,
-    /// The address of the client that has presented it.
+    /// The IP address of the client that presented the certificate.
     pub address: Option<IpAddr>,
-    /// When it became valid.
+    /// The start of the certificate's validity, in seconds since 1970.
     pub begins: i64,
-    /// When it expires.
+    /// The certificate's expiry time, in seconds since 1970.
     pub ends: i64,
 }
 
-/// The certificate that each client has presented last.
+/// The latest certificate of each client, by common name and IP address.
 #[derive(Default)]
 pub(crate) struct ClientCertificates(Mutex<BTreeMap<(String, Option<IpAddr>), Seen>>);
 
 struct Seen {
     certificate: ClientCertificate,
     connections: Weak<()>,
-    /// When it last had a connection, as far as known.
+    /// The last time at which the certificate was known to have a connection.
     last: Instant,
 }
 
 impl ClientCertificates {
-    /// Records a handshake. The connection counts as open while the result exists.
+    /// Records the certificate of a TLS handshake. The connection counts as open until the returned
+    /// guard is dropped.
     pub(crate) fn see(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
         let mut table = self.0.lock();
         let key = (certificate.name.clone(), certificate.address);
@@ -55,8 +57,9 @@ impl ClientCertificates {
         open
     }
 
-    /// Returns the certificates that are in use. One without a connection counts as renewed if a
-    /// later one of the same name was presented after it: the client may have a new address.
+    /// Returns the certificates that are in use. A certificate without a connection counts as
+    /// renewed if one with the same name and a later expiry was seen after it: the client may have
+    /// a new address.
     pub(crate) fn in_use(&self, now: Instant) -> Vec<ClientCertificate> {
         let mut table = self.0.lock();
         let mut latest = BTreeMap::new();

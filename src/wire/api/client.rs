@@ -9,31 +9,31 @@ use http::header::HeaderMap;
 
 use crate::api::certificates::ClientCertificate;
 
-/// The clients that can connect to a listener, from the fewest to the most.
+/// The set of clients that can connect to a listener, ordered from narrowest to widest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Audience {
-    /// Those with a certificate.
+    /// Only clients with a TLS client certificate.
     #[default]
     Certified,
-    /// All on this machine.
+    /// All clients on this machine.
     Local,
     All,
 }
 
-/// What is known of the client of a connection.
+/// The identity and transport security of a connection's client.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientInfo {
     /// Whether the connection is encrypted.
     pub(crate) is_secured: bool,
-    /// Whether its certificate is revoked. Only the peer port keeps such a connection.
+    /// Whether the client's certificate is revoked. Only the peer port keeps such a connection.
     pub(crate) is_revoked: bool,
     /// The user that the client's certificate names.
     pub(crate) common_name: Option<Arc<str>>,
-    /// That certificate, until the connection is served.
+    /// The client's certificate, kept only until the server begins to serve the connection.
     pub(crate) certificate: Option<Box<ClientCertificate>>,
     /// The client's address, if it has one.
     pub(crate) remote: Option<SocketAddr>,
-    /// Whether it is a real client, the gateway or the agent.
+    /// Whether the client is external, the JSON gateway or the in-process agent.
     pub(crate) source: Source,
 }
 
@@ -43,9 +43,9 @@ pub(crate) enum Source {
     /// A client outside this process.
     #[default]
     Client,
-    /// The JSON gateway. It calls with the rights of its own clients.
+    /// The JSON gateway, which calls with the permissions of its own clients.
     Gateway,
-    /// The agent of this member.
+    /// The agent in this member's process, or the program that embeds the member.
     Agent,
 }
 
@@ -55,31 +55,31 @@ pub(crate) enum Source {
 /// token is accepted, as by etcd.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Credentials {
-    /// The agent of this member: users and roles do not apply to it.
+    /// The agent in this member's process, which bypasses users and roles.
     Agent,
-    /// A client.
+    /// An ordinary client, which is subject to authentication.
     Client {
         /// The token from a login.
         token: Option<String>,
-        /// The user that its certificate names.
+        /// The user that the client's certificate names.
         common_name: Option<CommonName>,
-        /// Receives the user of the token, if there is a token.
+        /// The slot that receives the token's user once it is verified; `None` without a token.
         user: Option<VerifiedUser>,
     },
 }
 
-/// The user of a call's token, once a service has verified that. The load of the call is counted
-/// under this name.
+/// A shared slot for the user of a call's token, filled once a service has verified the token. The
+/// load statistics count the call under this user.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VerifiedUser(Arc<OnceLock<Arc<str>>>);
 
 impl VerifiedUser {
-    /// The name of the user.
+    /// Returns the user's name, or `None` if the token has not been verified.
     pub(crate) fn get(&self) -> Option<&Arc<str>> {
         self.0.get()
     }
 
-    /// Lets the credentials of a call report their user, if it has a token.
+    /// Adds an empty slot to a call's extensions and returns it; `None` if the call has no token.
     pub(crate) fn add_to<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
         let has_token = TOKENS.iter().any(|name| call.headers().contains_key(*name));
         let user = has_token.then(VerifiedUser::default)?;
@@ -104,7 +104,7 @@ pub(crate) struct CommonName(pub(crate) Arc<str>);
 /// The headers that may hold a token: gRPC clients send the first, HTTP clients the second.
 const TOKENS: [&str; 2] = ["token", "authorization"];
 
-/// Sent by JSON gateways. The certificate of such a call is the gateway's, not the
+/// The header that JSON gateways send. The certificate of such a call is the gateway's, not the
 /// client's.
 const GATEWAY: &str = "grpcgateway-accept";
 
@@ -115,14 +115,14 @@ impl From<Source> for ClientInfo {
 }
 
 impl ClientInfo {
-    /// The gateway, when it calls for this client. The name and the address only say whose load
-    /// it is; a certificate gives no permissions through the gateway.
+    /// Returns the identity with which the JSON gateway calls for this client. The name and address
+    /// only attribute the load: a certificate gives no permissions through the gateway.
     pub(crate) fn through_gateway(&self) -> ClientInfo {
         let (common_name, remote) = (self.common_name.clone(), self.remote);
         ClientInfo { common_name, remote, is_secured: self.is_secured, ..Source::Gateway.into() }
     }
 
-    /// Adds the user of the connection's certificate, or the agent's mark, to a call.
+    /// Adds the certificate's common name, or the `ByAgent` marker, to a call's extensions.
     pub(crate) fn add_to(&self, call: &mut Extensions) {
         if let Some(name) = self.common_name.as_ref().filter(|_| self.source == Source::Client) {
             call.insert(CommonName(Arc::clone(name)));
@@ -161,7 +161,7 @@ impl Credentials {
         Credentials::read(request.metadata().as_ref(), request.extensions())
     }
 
-    /// The token.
+    /// Returns the call's auth token, if it has one.
     pub(crate) fn token(&self) -> Option<&str> {
         match self {
             Credentials::Client { token, .. } => token.as_deref(),
@@ -169,7 +169,7 @@ impl Credentials {
         }
     }
 
-    /// Receives the user of the token.
+    /// Returns the slot for the token's verified user; `None` if the call has no token.
     pub(crate) fn user(&self) -> Option<&VerifiedUser> {
         match self {
             Credentials::Client { user, .. } => user.as_ref(),
@@ -177,7 +177,7 @@ impl Credentials {
         }
     }
 
-    /// Notes the user that the token belongs to.
+    /// Records the user that the verified token belongs to.
     pub(crate) fn on_verified(&self, name: &str) {
         if let Some(user) = self.user() {
             user.0.get_or_init(|| name.into());
@@ -198,7 +198,7 @@ impl Credentials {
 pub(crate) struct ConnectionNumber(pub(crate) u64);
 
 impl ConnectionNumber {
-    /// A number that no connection had before.
+    /// Returns a connection number that is unique in this process.
     pub(crate) fn next() -> ConnectionNumber {
         static LAST: AtomicU64 = AtomicU64::new(0);
         ConnectionNumber(LAST.fetch_add(1, Ordering::Relaxed) + 1)

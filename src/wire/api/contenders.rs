@@ -3,8 +3,8 @@
 //! Calls with the same lease share a key. A cancelled call asks all members whether another call
 //! still needs it. The store cannot count calls, because they also end when their member crashes.
 //!
-//! The question carries the revision of an *abandoned* write, with which no call can succeed any
-//! more. The remaining calls inherit it as the proof for their own clean-up (`contender.rs`).
+//! The query carries the revision of an *abandoned* write, with which no call can succeed any more.
+//! The remaining calls inherit that revision as the proof for their own clean-up (`contender.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,16 +19,18 @@ use crate::transport::Transport;
 
 /// The query that returns whether a member has an open call for a key.
 const QUERY: &str = "contends";
-/// The timeout of that query. A call on a slower member loses its place, and queues again.
+/// The timeout of the `contends` query. A call on a slower member loses its place in the lock's
+/// queue, and queues again.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Queries at a time, each with a connection to every member. Others wait up to the timeout.
+/// Limits the concurrent `contends` queries, each of which connects to every member. Further
+/// queries wait up to `QUERY_TIMEOUT`.
 static QUERIES: Semaphore = Semaphore::const_new(16);
 
 /// The SHA-256 of a key, which may be too long for a query.
 type KeyHash = [u8; 32];
 
-/// The open calls for each key.
+/// Counts this member's open `Lock` and `Campaign` calls for each key.
 #[derive(Default)]
 pub(crate) struct Contenders(Mutex<BTreeMap<KeyHash, OpenCalls>>);
 
@@ -40,7 +42,7 @@ struct OpenCalls {
 }
 
 impl Contenders {
-    /// Registers the query.
+    /// Registers the handler of the `contends` query, which other members send.
     pub(crate) fn register(self: &Arc<Self>, peers: &Transport) {
         let own = Arc::clone(self);
         peers
@@ -48,13 +50,14 @@ impl Contenders {
             .register(QUERY, move |question| std::future::ready(Ok(own.inherit(question))));
     }
 
-    /// Counts a call that begins.
+    /// Records that a call for `key` has begun.
     pub(crate) fn add(&self, key: &[u8]) {
         let hash = Sha256::digest(key).into();
         self.0.lock().entry(hash).or_default().count += 1;
     }
 
-    /// Counts a call that ends. Returns the abandoned write that it has inherited.
+    /// Records that a call for `key` has ended. Returns the revision of the abandoned write that
+    /// the call inherited, or 0.
     pub(crate) fn remove(&self, key: &[u8]) -> i64 {
         let (hash, mut all): (KeyHash, _) = (Sha256::digest(key).into(), self.0.lock());
         let OpenCalls { count, abandoned } = all.remove(&hash).expect("the call was added");
@@ -64,7 +67,8 @@ impl Contenders {
         abandoned
     }
 
-    /// Leaves a key to the open calls on all members. Returns false if none is reported.
+    /// Passes the clean-up of a key to the open calls for it on any member. Returns false if no
+    /// member reports such a call.
     pub(crate) async fn hand_over(&self, key: &[u8], abandoned: i64, peers: &Transport) -> bool {
         let question = (Sha256::digest(key).into(), abandoned);
         if self.inherit(question) {

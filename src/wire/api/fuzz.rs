@@ -19,41 +19,41 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::kat::log;
 
-/// The largest message.
+/// The maximum size of a fuzzed message, in bytes.
 const BYTES_MAX: usize = 4096;
-/// The longest list of a txn.
+/// The maximum number of operations in each list of a fuzzed txn.
 const OPS_MAX: usize = 16;
 
-/// What a call asks of the store.
+/// The store operation that a decoded and validated call requests.
 #[derive(Debug)]
 pub enum Wish {
     /// A write, which goes through the log.
     Write(Request),
-    /// A range.
+    /// A Range request.
     Range(pb::RangeRequest),
-    /// A range as a stream.
+    /// A RangeStream request.
     Stream(pb::RangeRequest),
     /// A txn that only reads.
     Txn(pb::TxnRequest),
-    /// A watcher.
+    /// The creation of a watcher.
     Watch(pb::WatchCreateRequest),
     /// The hash of the keys at a revision.
     Hash(i64),
-    /// A lease and its keys.
+    /// A lookup of the lease with this ID, and of its keys.
     Lease(i64),
-    /// A user.
+    /// A lookup of the user with this name.
     User(String),
-    /// A role.
+    /// A lookup of the role with this name.
     Role(String),
-    /// Nothing.
+    /// A valid call that needs nothing from the store.
     Nothing,
 }
 
 type Taken = Result<Wish, Status>;
 type Take = fn(Bytes) -> Taken;
 
-/// The methods that ask something of the store, with the function that decodes and checks
-/// their messages.
+/// The gRPC methods that reach the store, each with the function that decodes and validates its
+/// message.
 const CALLS: &[(&str, Take)] = &[
     ("/etcdserverpb.KV/Put", |m| checked(m, validate::put, |put| Wish::Write(Request::Put(put)))),
     ("/etcdserverpb.KV/Range", |m| checked(m, validate::range, Wish::Range)),
@@ -106,14 +106,14 @@ const CALLS: &[(&str, Take)] = &[
     ("/etcdserverpb.Auth/RoleRevokePermission", |m| account(m, Change::RoleRevokePermission)),
 ];
 
-/// The number of a method, by its path.
+/// Returns the index in `METHODS` of the gRPC method with this path.
 pub fn number(path: &str) -> Option<u8> {
     let at = METHODS.iter().position(|method| method.path.path() == path)?;
     u8::try_from(at).ok()
 }
 
-/// Reads the message of a call from the pieces of its body, then decodes and checks it. Any
-/// number is valid: they repeat after the last method.
+/// Assembles a call's message from the chunks of its body, then decodes and validates it. `call` is
+/// an index into `METHODS`, which wraps around.
 pub fn take(call: u8, body: &[&[u8]]) -> Result<Wish, Status> {
     let mut reader = MessageReader::new(BYTES_MAX);
     for piece in body {

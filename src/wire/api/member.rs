@@ -1,5 +1,5 @@
-//! [`Member`]: what all services share: the replica, response headers, and the checks of
-//! who the caller is and what it may do.
+//! [`Member`]: the state that all gRPC services share: the replica, response headers, and the
+//! authentication and permission checks of callers.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -26,7 +26,7 @@ use kat_proto::ids::{MemberId, Term};
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// How much larger than the largest proposal a message may be.
+/// The bytes by which a gRPC message may exceed the largest proposal.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The state that all services share.
@@ -39,28 +39,28 @@ pub(crate) struct Member {
     pub(crate) options: Options,
     /// The metrics of the API.
     pub(crate) metrics: Metrics,
-    /// The memory for large responses.
+    /// The memory budget for large responses.
     pub(crate) budget: Budget,
-    /// The memory that clients hold, under a memory limit.
+    /// Accounts for the memory that clients hold; `None` without a memory limit.
     pub(crate) pool: Option<Arc<Pool>>,
-    /// The widest audience among the listeners for clients.
+    /// The widest set of clients that any client listener admits.
     pub(crate) audience: Mutex<Audience>,
-    /// The URL that a node lists to its clients without TLS.
+    /// This member's client URL in the member list that a node sends to clients without TLS.
     pub(crate) plaintext_url: OnceLock<String>,
     /// The open calls of `Lock` and `Campaign`.
     pub(crate) contenders: Arc<Contenders>,
-    /// The warnings about slow calls.
+    /// The rate limiter for warnings about slow calls.
     pub(crate) slow_lines: SlowLines,
 }
 
 impl Member {
-    /// Reads the store.
+    /// Returns the read-only handle of the store.
     pub(crate) fn reader(&self) -> &Reader {
         self.replica.reader()
     }
 
-    /// The largest message that a client may send. Watch responses are split into fragments
-    /// of this size.
+    /// The maximum size of a message from a client, in bytes. Watch responses are split into
+    /// fragments of this size.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.options.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }
@@ -93,8 +93,9 @@ impl Member {
         *header = Some(self.header(revision));
     }
 
-    /// The user who makes a call. While authentication is off, clients have no user. The
-    /// agent always has one, because authentication may be on when its command is applied.
+    /// Authenticates a call and returns its user. While authentication is off, clients have no
+    /// user. The agent is always identified, because authentication may be on when its command is
+    /// applied.
     pub(crate) async fn caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
         if *credentials == Credentials::Agent {
             return Ok(Caller::agent());
@@ -147,20 +148,20 @@ impl Member {
         Ok(caller)
     }
 
-    /// Whether an administrator's password is another one than when a signed token was issued.
-    /// Tokens of other users become invalid with any change of the accounts.
+    /// Whether the caller is an administrator whose password has changed since its signed token was
+    /// issued. Tokens of other users become invalid with any change of users or roles.
     fn has_replaced(&self, password: &str, caller: &Caller) -> bool {
         let reader = self.reader();
         reader.may_administer(caller).is_ok()
             && reader.password_mark(&caller.user).is_none_or(|hash| jwt::mark(&hash) != password)
     }
 
-    /// The user of a watch stream. Its permissions are checked again whenever they may have
-    /// been reduced.
+    /// Returns the user who owns a watch stream. The stream checks the user's permissions again
+    /// whenever they may have been reduced.
     pub(crate) async fn holder(&self, credentials: &Credentials) -> Result<Holder, Status> {
         let caller = self.caller(credentials).await?;
         if credentials.token().is_none() {
-            // The user of its certificate counts as soon as authentication is on.
+            // The user that the certificate names applies as soon as authentication is on.
             let user = credentials.common_name().unwrap_or_default().to_owned();
             return Ok(Holder { caller: Caller { user, ..caller }, password: None });
         }
@@ -179,7 +180,8 @@ impl Member {
         }
     }
 
-    /// Refuses callers without a token or certificate while authentication is on.
+    /// Returns the caller. While authentication is on, refuses a call without a token or
+    /// certificate.
     pub(crate) async fn identified(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let caller = self.caller(credentials).await?;
         // A signed token or a certificate may have an empty user name, which is valid.
@@ -197,8 +199,8 @@ impl Member {
         Ok(self.reader().may_administer(&caller)?)
     }
 
-    /// Returns the caller, once this member has the newest users and roles. etcd sends such calls
-    /// through its log, so without a raft leader the error is that of a proposal.
+    /// Returns the caller, after a ReadIndex round has brought the users and roles up to date. etcd
+    /// sends such calls through its log, so without a raft leader the error is that of a proposal.
     pub(crate) async fn current_caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let replica = &self.replica;
         boxed(replica.linearize()).await.map_err(|why| match why {
@@ -214,7 +216,8 @@ impl Member {
         Ok(self.reader().may_administer(&caller)?)
     }
 
-    /// Refuses callers that `check` refuses; returns the caller.
+    /// Authenticates a call, runs the permission `check` if authentication is on, and returns the
+    /// caller.
     pub(crate) async fn admit(
         &self,
         credentials: &Credentials,
@@ -263,8 +266,8 @@ impl Member {
         outcome.map_err(|failure| self.explain(failure, &begin))
     }
 
-    /// Waits for the turn of a request, and only then checks the quotas of prefixes: otherwise all
-    /// writes that wait would have passed them.
+    /// Waits until the fair scheduler admits a request, and only then checks the prefix quotas:
+    /// otherwise all waiting writes would have passed the check.
     async fn await_turn(
         &self,
         caller: &Caller,
@@ -279,9 +282,9 @@ impl Member {
         Ok(turn)
     }
 
-    /// Like `propose_as`, for a response that has a share of the budget. The share is held
-    /// until the request is applied, even if the client has gone: the response takes memory
-    /// until then.
+    /// Like `propose_as`, for a call that has reserved memory for its response. The reservation,
+    /// `share`, is held until the request is applied, even if the client disconnects: the response
+    /// uses memory until then.
     pub(crate) async fn propose_with(
         &self,
         credentials: &Credentials,
@@ -306,8 +309,8 @@ impl Member {
         reply.map_err(|failure| self.explain(failure, &begin))
     }
 
-    /// The error of a proposal that began then. If it has timed out, the error says whether
-    /// the raft leader may be the reason, or the connection to it.
+    /// Converts the failure of a proposal that started at `begin` to a gRPC status. For a timeout,
+    /// the status says whether a leader change or a lost connection may be the cause.
     pub(crate) fn explain(&self, failure: Failure, begin: &Begin) -> Status {
         if failure != Failure::Unavailable(Unavailable::TimedOut) {
             return failure.into();
@@ -363,9 +366,9 @@ impl Member {
         boxed(self.propose_for(&Caller::default(), request)).await
     }
 
-    /// Refuses a request that would exceed the quota, and raises the alarm `NOSPACE`. All
-    /// members then refuse writes until an operator disarms it. So the alarm is raised only
-    /// for a valid request of a caller who may make it. The quota of a prefix raises none.
+    /// Refuses a request that would exceed the storage quota, and raises the alarm `NOSPACE`. All
+    /// members then refuse writes until an operator disarms it, so the alarm is raised only for a
+    /// valid request that the caller may make. A prefix quota raises no alarm.
     pub(crate) async fn check_space(
         &self,
         credentials: &Credentials,
@@ -402,7 +405,7 @@ impl Member {
     }
 }
 
-/// Whether a request may write a key that begins so. Deletions do not count.
+/// Whether a request may put a key with this prefix. Deletions do not count.
 fn writes_below(prefix: &str, request: &Request) -> bool {
     match request {
         Request::Put(put) => put.key.starts_with(prefix.as_bytes()),
@@ -419,7 +422,7 @@ fn txn_writes_below(prefix: &str, txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// When a proposal began, and who led the cluster then.
+/// The time, raft leader and term at the start of a proposal, used to explain a timeout.
 pub(crate) struct Begin {
     time: Instant,
     leader: Option<MemberId>,
@@ -427,7 +430,7 @@ pub(crate) struct Begin {
 }
 
 impl Begin {
-    /// Now.
+    /// Captures the current time, leader and term.
     pub(crate) fn of(member: &Member) -> Begin {
         let replica::Status { leader, term, .. } = member.replica.status();
         Begin { time: Instant::now(), leader, term }

@@ -1,8 +1,8 @@
 //! The methods of all gRPC services, from the descriptors of `proto/`.
 //!
-//! A method that is added there is counted without a change here. What the
-//! descriptors do not say stands where it is used: the handlers in `grpc/services.rs`, the paths of
-//! the JSON gateway in `gateway/routes.rs`, and the timed methods in `metrics/calls.rs`.
+//! A method that is added to `proto/` gets its metrics without a change here. Facts that the
+//! descriptors lack are listed where they are used: the handlers in `grpc/services.rs`, the JSON
+//! gateway's paths in `gateway/routes.rs`, and the timed methods in `metrics/calls.rs`.
 
 use std::sync::LazyLock;
 
@@ -21,19 +21,19 @@ pub(crate) static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
 /// A gRPC method.
 #[derive(Debug)]
 pub(crate) struct Method {
-    /// Its path, such as `/etcdserverpb.KV/Put`.
+    /// The method's path, such as `/etcdserverpb.KV/Put`.
     pub(crate) path: PathAndQuery,
-    /// How many messages it receives and sends.
+    /// Whether the method is unary or streaming.
     pub(crate) kind: Kind,
-    /// How it is served without tonic, if it is.
+    /// Set if the method is served without tonic.
     pub(crate) direct: Option<Direct>,
-    /// The type of its requests.
+    /// The descriptor of the method's request message.
     pub(crate) input: MessageDescriptor,
-    /// The type of its responses.
+    /// The descriptor of the method's response message.
     pub(crate) output: MessageDescriptor,
 }
 
-/// How many messages a call receives and sends.
+/// The streaming kind of a gRPC method: unary, server streaming or bidirectional.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// One request, one response.
@@ -47,13 +47,13 @@ pub(crate) enum Kind {
 /// The calls that are served without tonic, because they are by far the most frequent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direct {
-    /// A put.
+    /// The method `KV.Put`.
     Put,
-    /// A range.
+    /// The method `KV.Range`.
     Range,
-    /// A txn.
+    /// The method `KV.Txn`.
     Txn,
-    /// A deletion.
+    /// The method `KV.DeleteRange`.
     DeleteRange,
 }
 
@@ -80,7 +80,7 @@ impl Method {
     }
 }
 
-/// The method of a path.
+/// Returns the gRPC method with this path, if there is one.
 pub(crate) fn find(path: &str) -> Option<&'static Method> {
     METHODS.iter().find(|method| method.path.path() == path)
 }

@@ -78,5 +78,5 @@ pub use crate::net::tls::{OnRevoked, Revocations};
 pub use crate::net::version::ETCD_VERSION;
 pub use crate::net::version::Version;
 pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};
-// The name in release fe73450.
+// The name of `AgentClient` in release fe73450.
 pub use crate::net::agent_client::AgentClient as PageClient;

@@ -1,5 +1,5 @@
-//! What an operator may set for the API. The defaults are those of etcd, except for
-//! which browsers are served.
+//! The operator's settings for the API. The defaults are etcd's, except for which browser requests
+//! are served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,68 +15,69 @@ pub fn request_timeout(election: Duration) -> Duration {
     REQUEST_MARGIN + 2 * election
 }
 
-/// The options.
+/// The settings of a member's client API.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The largest encoded proposal; a message may be 512 KiB larger.
+    /// The maximum size of an encoded proposal, in bytes. A gRPC message may be 512 KiB larger.
     pub request_bytes_max: usize,
-    /// Operations in each list of a txn.
+    /// The maximum number of operations in each list of a txn.
     pub txn_ops_max: usize,
-    /// What all answers may take that are whole in memory.
+    /// The memory budget, in bytes, for all responses that are held in memory as a whole.
     pub answers_bytes_max: usize,
-    /// How often quiet watchers that asked for it are told of progress.
+    /// The interval of progress notifications to idle watchers that requested them.
     pub progress_every: Duration,
-    /// HTTP/2 streams per connection.
+    /// The maximum number of concurrent HTTP/2 streams per connection.
     pub streams_max: u32,
-    /// Seconds of the shortest lease: one and a half election timeouts.
+    /// The minimum TTL of a lease, in seconds: one and a half election timeouts.
     pub lease_ttl_min: i64,
-    /// What a login is worth.
+    /// The kind of auth token that a login returns.
     pub tokens: TokenKind,
-    /// The cost of hashing a password: each more takes twice the time.
+    /// The bcrypt cost for hashing passwords. Each increment doubles the time.
     pub bcrypt_cost: u32,
-    /// How many learners there may be.
+    /// The maximum number of learners in the cluster.
     pub learners_max: u32,
-    /// Whether members can be added.
+    /// Whether clients may add members with `MemberAdd`.
     pub adds_members: bool,
-    /// Only the agent writes keys that begin so. Clients may read and delete them.
+    /// The key prefix to which only the agent may write. Clients may read and delete its keys.
     pub agent_keys: Option<&'static str>,
-    /// Whether changes of members are refused that would cost quorum.
+    /// Whether membership changes that could lose the quorum are refused.
     pub strict_reconfig: bool,
-    /// How long raft waits for its leader; streams that want one wait thrice.
+    /// The raft election timeout. Streams with `hasleader` end after three of them without a
+    /// leader.
     pub election_timeout: Duration,
-    /// After how long a silent client is asked whether it lives; zero is never.
+    /// The idle time after which a client gets an HTTP/2 keep-alive ping; zero disables pings.
     pub ping_every: Duration,
-    /// How long it may take to answer that.
+    /// How long a client may take to acknowledge a keep-alive ping.
     pub ping_timeout: Duration,
-    /// From when on a unary call is slow, and told in the log.
+    /// The duration above which a unary call is logged as slow.
     pub slow_after: Duration,
-    /// From when on a read is slow, and told in the log as applying is.
+    /// The duration above which a read is logged as `apply request took too long`.
     pub slow_apply: Duration,
-    /// Whether the duration of every call is measured.
+    /// Whether the duration of every gRPC call is measured, as with `--metrics=extensive`.
     pub is_extensive: bool,
-    /// The switches of features, to be told.
+    /// The feature gates, which are exported as metrics.
     pub features: Vec<Feature>,
-    /// What is served over HTTP/1.1, and to whom.
+    /// The settings of the HTTP endpoints and the JSON gateway.
     pub web: Web,
 }
 
-/// A feature that can be switched.
+/// An etcd feature gate and its state.
 #[derive(Clone, Debug)]
 pub struct Feature {
-    /// Its name.
+    /// The name of the feature gate.
     pub name: &'static str,
-    /// How far it has come.
+    /// The feature's maturity stage, such as alpha or beta.
     pub stage: &'static str,
-    /// Whether it is on.
+    /// Whether the feature is enabled.
     pub is_on: bool,
 }
 
-/// What is served over HTTP/1.1, and to whom.
+/// The settings of the HTTP endpoints and the JSON gateway.
 #[derive(Clone, Debug)]
 pub struct Web {
-    /// Which requests of browsers are served.
+    /// The host names and origins that are accepted in browser requests.
     pub access: Access,
-    /// Whether there is a JSON gateway.
+    /// Whether the JSON gateway is enabled.
     pub has_gateway: bool,
 }
 
@@ -86,12 +87,12 @@ impl Default for Web {
     }
 }
 
-/// What those get who know a password.
+/// The kind of auth token that a successful login returns.
 #[derive(Clone, Debug)]
 pub enum TokenKind {
-    /// Letters that members remember, for as long after each use.
+    /// A random token that members remember. It expires this long after its last use.
     Simple(Duration),
-    /// A signed token, which every member verifies by itself.
+    /// A signed JWT, which every member verifies by itself.
     Signed(Arc<Jwt>),
     /// No token: logins are refused.
     None,

@@ -1,6 +1,6 @@
 //! [`Api`]: the API of one member, on any number of listeners, and its graceful stop.
 //!
-//! The futures that serve are boxed, so that they are compiled in this optimised crate, and once.
+//! The server futures are boxed, so that they are compiled only once, in this optimised crate.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -36,7 +36,7 @@ use kat_core::replica::{Part, Replica};
 #[derive(Clone)]
 pub struct Api {
     shared: Arc<Shared>,
-    /// How many connections clients may have open.
+    /// The limit on the number of open client connections.
     connections: Arc<ClientLimit>,
 }
 
@@ -82,8 +82,8 @@ impl Api {
         })
     }
 
-    /// Serves only `/metrics`, `/health`, `/livez` and `/readyz` on a listener, and `more`
-    /// routes. Hosts and origins are checked for all of them.
+    /// Serves only `/metrics`, `/health`, `/livez`, `/readyz` and the routes in `more` on a
+    /// listener. Hosts and origins are checked for all of them.
     pub fn serve_metrics(
         &self,
         listener: Listener,
@@ -97,7 +97,7 @@ impl Api {
         })
     }
 
-    /// Serves other members on a listener, also with `more` routes.
+    /// Serves the peer API and the routes in `more` on a listener, until `stop`.
     pub fn serve_peers(
         &self,
         listener: Listener,
@@ -111,14 +111,14 @@ impl Api {
         })
     }
 
-    /// Lists only URLs without TLS to clients without TLS, and this one for this member. A node's
-    /// other URLs need a certificate, and many clients move to the listed URLs.
+    /// Makes `MemberList` return only plaintext URLs to clients without TLS, with `url` for this
+    /// member. A node's other URLs need a certificate, and many clients switch to the listed URLs.
     #[doc(hidden)]
     pub fn list_to_plaintext_clients(&self, url: String) {
         self.shared.services.member.plaintext_url.get_or_init(|| url);
     }
 
-    /// Enables authentication with this password of root, unless that is so already.
+    /// Sets the root password and enables authentication, unless both are already in effect.
     ///
     /// # Errors
     /// The code is `Unavailable` if another attempt may succeed.
@@ -127,7 +127,7 @@ impl Api {
         Box::pin(root::require_password(&self.shared.services.member, password))
     }
 
-    /// The calls that this member has served in the last minute.
+    /// Returns the load statistics of the calls that this member has served in the last minute.
     #[doc(hidden)]
     pub fn load(&self) -> Arc<Load> {
         Arc::clone(&self.shared.services.load)
@@ -142,19 +142,20 @@ impl Api {
         self.shared.services.member.metrics.sources.write().push(Box::new(read));
     }
 
-    /// Whether further clients have to wait for a connection.
+    /// Whether the connection limit is reached, so that new clients have to wait.
     #[doc(hidden)]
     pub fn is_at_connection_limit(&self) -> bool {
         self.connections.free() == 0
     }
 
-    /// Returns the certificates that clients use.
+    /// Returns the client certificates that are in use.
     #[doc(hidden)]
     pub fn client_certificates(&self) -> Vec<ClientCertificate> {
         self.shared.services.certificates.in_use(Instant::now())
     }
 
-    /// Counts the ranges and the writes of keys that took at most so many seconds.
+    /// Returns the latency histograms of ranges and of writes, in that order. Each bucket is an
+    /// upper bound in seconds with a cumulative count.
     #[doc(hidden)]
     pub fn call_times(&self) -> [Vec<(f64, u64)>; 2] {
         let calls = &self.shared.services.member.metrics.calls;
@@ -177,8 +178,8 @@ impl Api {
     }
 }
 
-/// Connects the in-memory channel of a host program to its member. The channel outlives the member:
-/// it does not keep the store open, and reaches the member that is opened after a repair.
+/// Connects the in-memory channel of an embedding program to its member. The channel outlives the
+/// member: it does not keep the store open, and reaches the member that is opened after a repair.
 #[derive(Clone, Default)]
 pub struct HostLink(Arc<Mutex<(Weak<Shared>, CancellationToken)>>);
 
@@ -188,7 +189,7 @@ impl HostLink {
         self.channel_with(Arc::new(()))
     }
 
-    /// Returns a channel that holds a value until its last clone is dropped.
+    /// Returns an in-memory channel that keeps `held` alive until its last clone is dropped.
     pub fn channel_with(&self, held: Arc<dyn Send + Sync>) -> Channel {
         let link = self.clone();
         let find = move || {
@@ -199,12 +200,12 @@ impl HostLink {
         connection::channel_to(find, Source::Agent.into())
     }
 
-    /// Leads new connections to a member.
+    /// Routes the channel's new connections to `api`.
     pub fn connect(&self, api: &Api) {
         *self.0.lock() = (Arc::downgrade(&api.shared), CancellationToken::new());
     }
 
-    /// Ends the connections, and refuses new ones.
+    /// Closes the channel's connections, and refuses new ones.
     pub fn disconnect(&self) {
         std::mem::take(&mut *self.0.lock()).1.cancel();
     }

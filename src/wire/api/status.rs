@@ -34,19 +34,19 @@ pub(crate) fn unknown(path: &str, is_service_known: bool) -> Status {
     })
 }
 
-/// An error as text, as grpc-go formats it.
+/// Formats a status as grpc-go formats an error.
 pub(crate) fn grpc_go_text(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
-/// The error for a message that is larger than the server receives.
+/// The error for a message of `found` bytes, which exceeds the server's receive limit.
 pub(crate) fn too_large(found: impl Display, bytes_max: usize) -> Status {
     let text = format!("grpc: received message larger than max ({found} vs. {bytes_max})");
     Status::resource_exhausted(text)
 }
 
-/// Replaces an error of tonic's decoder by that of etcd; other errors are returned as they
-/// are.
+/// Replaces an error of tonic's decoder with etcd's equivalent; other errors are returned
+/// unchanged.
 pub(crate) fn from_decoder(status: Status, kind: Kind, bytes_max: usize) -> Status {
     let text = status.message();
     let found = text
@@ -70,7 +70,7 @@ pub(crate) fn from_decoder(status: Status, kind: Kind, bytes_max: usize) -> Stat
 /// The error for a message that is flagged as compressed in a call without `grpc-encoding`.
 pub(crate) const NO_ENCODING: &str = "grpc: compressed flag set with identity or empty encoding";
 
-/// How prost's errors for malformed messages begin.
+/// The prefix of prost's error text for malformed messages.
 const NOT_PROTOBUF: &str = "failed to decode Protobuf message";
 
 /// The error for a malformed message; `why` is prost's error.
