@@ -1,19 +1,17 @@
-//! [`Budget`]: limits the memory that large responses take together.
+//! [`Budget`]: limits the total memory of large responses.
 //!
-//! A list is encoded while it is sent. But a response that is sorted, found by a txn
-//! or compressed is in memory as a whole before it is sent. Its size is
-//! estimated before it is made, and the call waits until the budget has a share of that
-//! size; a response that is larger than the budget waits for all of it. The share is given
-//! back while the client reads the response.
+//! A range of many keys (a list) is encoded while it is sent. But a response that is sorted,
+//! compressed or part of a txn is in memory as a whole before it is sent. The call estimates that
+//! size first, and waits for a reservation of it, called a share. A response larger than the budget
+//! waits for the whole budget. The share is released as the client reads the response.
 //!
-//! - A call that has a share never waits for another one, so two calls cannot wait for each
-//!   other.
+//! - A call that has a share never waits for a second share, so two calls cannot deadlock.
 //! - Small and large responses wait in different queues: a get of one value does not wait
 //!   behind clients that sort all keys.
 //! - A client that reads too slowly while other calls wait loses its response. Otherwise
 //!   clients that do not read could block the others for ever.
-//! - Under a memory limit, the chunks of lists and events have a third queue. They can be read
-//!   again, so a slow client loses their memory soon, and nothing else.
+//! - Under a memory limit, the chunks of lists and events have a third queue. They can be read from
+//!   the store again, so a slow client soon loses their memory, but keeps its response.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -31,34 +29,34 @@ use crate::api::status;
 use kat_core::budget;
 use kat_core::store::Cost;
 
-/// Smaller responses have no share: they count as unsent bytes of their connection
-/// (`unsent.rs`).
+/// Returns the size, in bytes, from which a response needs a share of the budget. Smaller responses
+/// count as unsent bytes of their connection (`unsent.rs`).
 pub(crate) fn large_bytes_min() -> usize {
     budget::scaled(256 << 10).max(48 << 10)
 }
 
-/// Larger responses use the queue for large responses.
+/// Responses above this size, in bytes, wait in the large-response queue.
 const SMALL_BYTES_MAX: usize = 4 << 20;
-/// The part of the budget for the other queue: a quarter.
+/// The divisor for the small-response queue's part of the budget: a quarter.
 const SMALL_RESPONSES_PART: usize = 4;
 
-/// The queue for chunks has half as much as the other two together.
+/// The divisor for the chunk queue's size: half of the two response queues together.
 const CHUNKS_PART: usize = 2;
 
-/// How long a client may take to read any response, and how much of it per second, before
-/// its memory may be given to other calls.
+/// The time that a client has to read a response, plus a second for each `BYTES_A_SECOND_MIN`
+/// bytes. After that, waiting calls may reclaim the response's memory.
 const GRACE: Duration = Duration::from_secs(5);
 const BYTES_A_SECOND_MIN: u64 = 1 << 20;
-/// The time for a chunk that can be read again.
+/// The time that a client has to read a chunk that can be read from the store again.
 const CHUNK_GRACE: Duration = Duration::from_millis(100);
 
-/// Memory of a key besides its row, while it is found, sorted and decoded.
+/// The memory overhead of a key besides its row, in bytes, while it is found, sorted and decoded.
 const KEY_BYTES: usize = 320;
 
-/// How a response is encoded, which decides how often it is in memory.
+/// The way a response is encoded, which decides how many copies of it are in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// Encoded piece by piece while it is sent.
+    /// Encoded chunk by chunk while the response is sent.
     Pieces,
     /// Encoded as a whole.
     Whole,
@@ -67,7 +65,7 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The memory of the response to a request of this cost.
+    /// Estimates the memory, in bytes, of the response to a request with this cost.
     pub(crate) fn bytes(self, cost: Cost) -> usize {
         let copies = match self {
             Encoding::Pieces => 1,
@@ -78,7 +76,7 @@ impl Encoding {
     }
 }
 
-/// A share in the extensions of a tonic response.
+/// A share of the memory budget, carried in the extensions of a tonic response.
 #[derive(Clone)]
 struct AttachedShare(Arc<Mutex<Option<Share>>>);
 
@@ -96,9 +94,9 @@ pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<Share> {
     extensions.remove::<AttachedShare>().and_then(|AttachedShare(share)| share.lock().take())
 }
 
-/// The memory for large responses.
+/// The memory budget that all large responses share.
 pub(crate) struct Budget {
-    /// For small and for large responses.
+    /// The queues for small and for large responses, in that order.
     queues: [Arc<Queue>; 2],
     chunks: Arc<Queue>,
 }
@@ -110,28 +108,29 @@ struct Queue {
     sending: Mutex<Vec<Weak<SendState>>>,
 }
 
-/// A share of the budget, given back when it is dropped.
+/// A reservation of memory from the response budget, released on drop.
 pub(crate) struct Share {
     permits: OwnedSemaphorePermit,
     queue: Arc<Queue>,
-    /// Its bytes under a memory limit, which may be more than its queue has.
+    /// The share's bytes in the memory pool, under a memory limit. They may exceed its queue's
+    /// size.
     pub(crate) counted: Option<Counted>,
 }
 
-/// A response with a share of the budget that is being sent.
+/// A response that is being sent, and holds a share of the memory budget.
 pub(crate) struct LargeResponse(Arc<SendState>);
 
 struct SendState {
-    /// `None` once it is sent, or its memory was reclaimed.
+    /// `None` once the response is sent, or its memory was reclaimed.
     content: Mutex<Option<(Content, Share)>>,
-    /// After this, its memory may be reclaimed.
+    /// The time after which the response's memory may be reclaimed.
     deadline: Instant,
 }
 
-/// The rest of a response.
+/// The unsent part of a large response.
 pub(crate) struct Content {
     encoded: Bytes,
-    /// The keys that are encoded after those bytes.
+    /// The keys that follow `encoded` and are not encoded yet.
     rest: Option<Box<Pieces>>,
 }
 
@@ -153,37 +152,37 @@ impl Content {
     }
 }
 
-/// The next piece of a response.
+/// The result of taking the next chunk of a large response.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Next {
-    /// A piece that is not the last.
+    /// A chunk that is not the last.
     Piece(Bytes),
-    /// The last piece.
+    /// The last chunk.
     Last(Bytes),
-    /// The client read too slowly, and another call has the memory.
+    /// The client read too slowly, and the response's memory was reclaimed for another call.
     Reclaimed,
 }
 
 impl Budget {
-    /// A budget of so many bytes.
+    /// Creates a budget of `bytes` bytes for large responses.
     pub(crate) fn new(bytes: usize) -> Budget {
         let small = bytes / SMALL_RESPONSES_PART;
         let queues = [small, bytes - small].map(|bytes| Arc::new(Queue::new(bytes)));
         Budget { queues, chunks: Arc::new(Queue::new(bytes / CHUNKS_PART)) }
     }
 
-    /// Waits for a share of so many bytes.
+    /// Waits until `bytes` bytes of the budget are reserved.
     pub(crate) async fn reserve(&self, bytes: usize) -> Share {
         self.queues[usize::from(bytes > SMALL_BYTES_MAX)].reserve(bytes, GRACE / 5).await
     }
 
-    /// Waits for a share for a chunk that can be read again.
+    /// Waits until `bytes` bytes are reserved for a chunk that can be read from the store again.
     pub(crate) async fn reserve_chunk(&self, bytes: usize) -> Share {
         self.chunks.reserve(bytes, CHUNK_GRACE).await
     }
 
-    /// Returns the share for a message that is in memory, and may have one already. A small
-    /// message needs none.
+    /// Returns the share for a message of `bytes` bytes that is already in memory: the given
+    /// `share`, or else a new one. Returns `None` for a small message, which needs no share.
     pub(crate) async fn reserve_unless_held(
         &self,
         share: Option<Share>,
@@ -197,7 +196,7 @@ impl Budget {
         }
     }
 
-    /// Takes the memory of responses that are read too slowly.
+    /// Reclaims the memory of responses whose clients read too slowly.
     #[cfg(test)]
     pub(crate) fn reclaim(&self, now: Instant) {
         self.queues.iter().for_each(|queue| queue.reclaim(now));
@@ -209,14 +208,15 @@ impl Queue {
         Queue { turns: Turns::new(bytes / UNIT_BYTES), sending: Mutex::default() }
     }
 
-    /// Waits for a share, and looks for clients that read too slowly at intervals.
+    /// Waits for a share of `bytes` bytes, and reclaims memory from slow clients at the interval
+    /// `every`.
     async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> Share {
         let (units, reclaim) = (bytes.div_ceil(UNIT_BYTES), || self.reclaim(Instant::now()));
         let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
         Share { permits, queue: Arc::clone(self), counted: None }
     }
 
-    /// Takes the memory of responses that are read too slowly.
+    /// Reclaims the memory of responses whose clients read too slowly.
     fn reclaim(&self, now: Instant) {
         let mut sending = self.sending.lock();
         sending.retain(|state| {
@@ -238,7 +238,7 @@ impl Share {
         self.send_within(content, GRACE + Duration::from_secs(seconds))
     }
 
-    /// The same for a chunk that can be read again.
+    /// Like `send`, with the shorter deadline of a chunk that can be read from the store again.
     pub(crate) fn send_chunk(self, chunk: Bytes) -> LargeResponse {
         self.send_within(chunk.into(), CHUNK_GRACE)
     }
@@ -248,8 +248,7 @@ impl Share {
         let (queue, deadline) = (Arc::clone(&self.queue), Instant::now() + time);
         let state = Arc::new(SendState { content: Mutex::new(Some((content, self))), deadline });
         let mut sending = queue.sending.lock();
-        // Only when the vector is full, so that the cost per response is constant on
-        // average.
+        // Prune only when the vector is full, so that the amortized cost per response is constant.
         if sending.len() == sending.capacity() {
             sending.retain(|state| state.strong_count() > 0);
         }
@@ -257,7 +256,7 @@ impl Share {
         LargeResponse(state)
     }
 
-    /// Shrinks the share to so many bytes.
+    /// Shrinks the share to `bytes` bytes, and releases the rest.
     fn shrink(&mut self, bytes: usize) {
         self.counted.iter_mut().for_each(|counted| counted.resize(bytes));
         let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES));
@@ -266,7 +265,7 @@ impl Share {
 }
 
 impl LargeResponse {
-    /// The next piece.
+    /// Takes the next chunk of the response, unless its memory was reclaimed.
     pub(crate) fn next(&self) -> Next {
         let mut content = self.0.content.lock();
         let Some((left, share)) = content.as_mut() else { return Next::Reclaimed };
@@ -285,7 +284,7 @@ impl LargeResponse {
         Next::Last(piece)
     }
 
-    /// Returns all pieces.
+    /// Converts the response to a stream of chunks, which fails if the memory is reclaimed.
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Status>> {
         stream::try_unfold(Some(self), async |rest| match rest.as_ref().map(LargeResponse::next) {
             Some(Next::Piece(piece)) => Ok(Some((piece, rest))),

@@ -17,21 +17,21 @@ use kat_proto::etcdserverpb::RangeResponse;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 use kat_proto::mvccpb::KeyValue;
 
-/// The prefix of every message: whether it is compressed, and its length.
+/// The size of a gRPC message's prefix, in bytes: the compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// The largest message that etcd sends.
+/// The maximum size of a message that etcd sends, in bytes.
 const SENT_BYTES_MAX: u32 = i32::MAX.cast_unsigned();
 
-/// The size of the pieces of a large response.
+/// The number of bytes of a large response that are encoded at a time.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// Under a memory limit, a connection gets chunks of one HTTP/2 frame, and buffers one for each
-/// stream. A stream whose client does not read then holds three.
+/// The chunk size under a memory limit, in bytes: one HTTP/2 frame. A connection buffers one chunk
+/// for each stream, and a stream whose client does not read holds three.
 pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 
-/// Takes the next chunk for the connection. A part is copied, so that a client that stops reading
-/// does not keep the whole in memory.
+/// Splits the next chunk for the connection off `bytes`. The chunk is a copy, so that a client that
+/// stops reading does not keep the whole buffer in memory.
 pub(crate) fn take_chunk(bytes: &mut Bytes) -> Bytes {
     let max = budget::limit().map_or(PIECE_BYTES, |_| CHUNK_BYTES);
     Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(max)))
@@ -52,7 +52,8 @@ pub(crate) fn encode(message: &impl Message, is_compressed: bool) -> Result<Byte
     Ok(packed.into())
 }
 
-/// A buffer that begins with the prefix of a message of this size.
+/// Returns a buffer with the gRPC prefix for a message of `bytes` bytes, and room for `capacity`
+/// more. Fails if the message is too large to send.
 pub(crate) fn begin(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
     let length = u32::try_from(bytes).ok().filter(|length| *length <= SENT_BYTES_MAX);
     let Some(length) = length else {
@@ -66,25 +67,25 @@ pub(crate) fn begin(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
     Ok(buffer)
 }
 
-/// Begins a field that has a length.
+/// Writes the tag and length of a length-delimited protobuf field.
 pub(crate) fn begin_field(number: u32, len: usize, buffer: &mut BytesMut) {
     encode_key(number, WireType::LengthDelimited, buffer);
     encode_varint(len as u64, buffer);
 }
 
-/// The rest of a response of the service `KV` that is being sent. Its fields are encoded in the
-/// order of their numbers, so that the pieces together are the encoded message.
+/// Encodes a `KV` response chunk by chunk while it is sent. Fields are encoded in the order of
+/// their numbers, so that the concatenated chunks equal the encoded message.
 pub(crate) struct Pieces {
     lists: VecDeque<List>,
     /// The encoded bytes after the last list.
     end: BytesMut,
-    /// Bytes that are not returned yet.
+    /// The number of encoded bytes that have not been returned yet.
     left: usize,
-    /// The memory of the lists without their keys, which is freed only at the end.
+    /// The memory of the lists' vectors without their keys, in bytes. It is freed only at the end.
     list_bytes: usize,
 }
 
-/// At least one key, the number of its field, and the encoded bytes before it.
+/// A non-empty repeated field of key-values, with its field number and the encoded bytes before it.
 struct List {
     before: BytesMut,
     number: u32,
@@ -92,7 +93,7 @@ struct List {
 }
 
 impl Pieces {
-    /// Begins a response whose message has this size.
+    /// Creates the encoder for a response whose encoded size is `bytes`.
     pub(crate) fn new(message: Reply, bytes: usize) -> Result<Pieces, Status> {
         let (lists, end) = (VecDeque::new(), begin(bytes, 0)?);
         let mut pieces = Pieces { lists, end, left: PREFIX_BYTES + bytes, list_bytes: 0 };
@@ -100,7 +101,8 @@ impl Pieces {
         Ok(pieces)
     }
 
-    /// The numbers are those of the fields of the four responses, and of `ResponseOp`.
+    /// Splits a response into encoded bytes and lists of keys. The literal numbers are the protobuf
+    /// field numbers of the four responses and of `ResponseOp`.
     fn add(&mut self, message: Reply) {
         match message {
             Reply::ResponseRange(RangeResponse { header, kvs, more, count }) => {
@@ -148,17 +150,17 @@ impl Pieces {
         }
     }
 
-    /// Whether all pieces are encoded.
+    /// Whether the whole response has been encoded.
     pub(crate) fn is_done(&self) -> bool {
         self.lists.is_empty() && self.end.is_empty()
     }
 
-    /// The memory of the keys that are not encoded yet.
+    /// The memory, in bytes, of the keys that are not encoded yet.
     pub(crate) fn bytes_left(&self) -> usize {
         self.left + self.list_bytes
     }
 
-    /// Encodes the next keys.
+    /// Encodes and returns the next chunk, of about `PIECE_BYTES` bytes.
     pub(crate) fn next_piece(&mut self) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.left.min(PIECE_BYTES + CHUNK_BYTES));
         while buffer.len() < PIECE_BYTES

@@ -1,10 +1,10 @@
-//! [`Intake`]: limits the memory of the requests of a connection, under a memory limit.
+//! [`Intake`]: limits the memory of one connection's requests, under a memory limit.
 //!
-//! A large message is read only once it has a share of a budget. Until then its stream is paused,
-//! and holds at most its HTTP/2 window. Paused streams also use up the window of their connection,
-//! without which no other stream could finish, so only some of them may pause. All other messages
-//! take spare memory without waiting, and are refused if there is none. So are streams and
-//! watchers.
+//! A large message is read only once its memory is reserved (a share). Until then its stream is
+//! paused, and holds at most its HTTP/2 flow-control window. Paused streams also use up their
+//! connection's window, which other streams need to finish, so only some streams may pause. All
+//! other messages, streams and watchers use the pool's spare memory without waiting, and are
+//! refused if there is none.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,61 +20,65 @@ use super::pool::{Counted, Pool, UNIT_BYTES, Use};
 use crate::api::status;
 use kat_core::budget;
 
-/// The part of a connection's window of 4 MiB (`net/http2.rs`) that paused streams may hold.
+/// The bytes of a connection's 4 MiB flow-control window (`net/http2.rs`) that paused streams may
+/// hold.
 const PAUSED_BYTES_MAX: usize = 3 << 20;
-/// Unread bytes of one stream; larger messages are read piece by piece.
+/// The HTTP/2 flow-control window of one stream, in bytes, before scaling to the memory limit.
 const STREAM_WINDOW_BYTES: usize = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
 
-/// One HTTP/2 frame. It is read to learn the length of a message, so a shorter one cannot pause.
+/// The size of one HTTP/2 frame, in bytes. A frame is read to learn a message's length, so a
+/// shorter message cannot pause.
 const FRAME_BYTES: usize = 16 << 10;
-/// The memory of a call besides its message.
+/// The memory of a call besides its message, in bytes.
 const CALL_BYTES: usize = 4 << 10;
-/// A connection that holds no more than this gets memory when busy ones are refused.
+/// A connection that holds at most this many bytes still gets memory when busier ones are refused.
 const FREE_BYTES: usize = 128 << 10;
-/// The lists that a connection sends at a time.
+/// The maximum number of streamed range responses (lists) that a connection sends concurrently.
 const LISTS_MAX: usize = 64;
-/// The buffers of a connection.
+/// The memory of a connection's buffers, in bytes.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
 
 /// How long a stream pauses, and how long a message may take to arrive while memory is short.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// The window of a stream. It shrinks faster than other sizes, so that more streams can pause.
+/// Returns the flow-control window of a stream, in bytes. Under a memory limit it shrinks faster
+/// than other sizes, so that more streams can pause.
 pub(crate) fn stream_window_bytes() -> u32 {
     let bytes = budget::scaled(budget::scaled(STREAM_WINDOW_BYTES)).max(STREAM_WINDOW_BYTES_MIN);
     u32::try_from(bytes).expect("it is at most 1 MiB")
 }
 
-/// The requests of one connection.
+/// Accounts for and limits the memory of one connection's requests.
 pub(crate) struct Intake {
     pool: Arc<Pool>,
     bytes: AtomicUsize,
     paused_bytes: AtomicUsize,
     kept_bytes: AtomicUsize,
-    /// The lists that it may send at a time; further ones wait.
+    /// Limits the streamed range responses that the connection sends concurrently; further ones
+    /// wait.
     pub(crate) lists: Arc<Semaphore>,
     _buffers: Counted,
 }
 
-/// The memory of a request, until this is dropped.
+/// A guard that counts the memory of one request until it is dropped.
 pub(crate) struct Held {
     intake: Arc<Intake>,
     bytes: usize,
-    /// A share, or else spare memory.
+    /// `Ok` is a share of the large-request budget; `Err` is spare memory of the pool.
     _memory: Result<OwnedSemaphorePermit, Counted>,
 }
 
-/// The memory of an open stream or of its watchers, until this is dropped. Without a memory limit
-/// it counts nothing.
+/// A guard that counts the memory of an open stream or of its watchers until it is dropped. Without
+/// a memory limit it counts nothing.
 #[derive(Default)]
 pub(crate) struct Kept(Option<(Arc<Intake>, Counted)>);
 
-/// A part of the connection's window, until this is dropped.
+/// A guard that counts a paused stream's bytes against the connection's flow-control window.
 struct Paused<'a>(&'a AtomicUsize, usize);
 
 impl Intake {
-    /// For a new connection.
+    /// Creates the limiter of a new connection, and counts the connection's buffers in the pool.
     pub(crate) fn new(pool: &Arc<Pool>) -> Arc<Intake> {
         let (bytes, paused_bytes, kept_bytes) = Default::default();
         let (pool, _buffers) = (Arc::clone(pool), pool.count(Use::Lasting, CONNECTION_BYTES));
@@ -82,7 +86,8 @@ impl Intake {
         Arc::new(Intake { lists, pool, bytes, paused_bytes, kept_bytes, _buffers })
     }
 
-    /// Waits until a message of this length may be read.
+    /// Waits until memory is reserved for reading a message of `bytes` bytes, or refuses the
+    /// message.
     pub(crate) async fn admit(self: &Arc<Intake>, bytes: usize) -> Result<Held, Status> {
         if bytes <= FRAME_BYTES || bytes > self.pool.least() {
             return self.hold(bytes);
@@ -108,17 +113,18 @@ impl Intake {
         self.hold(bytes)
     }
 
-    /// Whether a call that can wait for its memory should: this connection holds much already.
+    /// Whether this connection holds much memory while the pool is under pressure. Calls that can
+    /// wait for their memory should then wait.
     pub(crate) fn is_busy(&self) -> bool {
         self.bytes.load(Relaxed) > FREE_BYTES && self.pool.used(Use::Calls) > self.pool.least() / 2
     }
 
-    /// Takes spare memory for a message, or refuses it.
+    /// Reserves spare memory for a message without waiting, or refuses the message.
     pub(crate) fn hold(self: &Arc<Intake>, bytes: usize) -> Result<Held, Status> {
         self.try_hold(bytes).ok_or_else(refusal)
     }
 
-    /// Reads the rest of a message, unless its client stalls while others need the memory.
+    /// Awaits `reading`, but fails if the client stalls while other calls need the memory.
     pub(crate) async fn unless_stalled<T>(
         self: &Arc<Intake>,
         reading: impl Future<Output = Result<T, Status>>,
@@ -130,7 +136,7 @@ impl Intake {
         }
     }
 
-    /// Returns the error for a message that is slow to arrive, once others need its memory.
+    /// Resolves to the error for a slow message, once memory is short. It checks every `PAUSE_MAX`.
     pub(crate) async fn stalled(self: Arc<Intake>) -> Status {
         let pool = &self.pool;
         loop {
@@ -170,12 +176,13 @@ impl Intake {
 }
 
 impl Kept {
-    /// No memory yet.
+    /// Creates a guard that counts zero bytes so far.
     pub(crate) fn new(intake: Option<&Arc<Intake>>) -> Kept {
         Kept(intake.map(|intake| (Arc::clone(intake), intake.pool.count(Use::Lasting, 0))))
     }
 
-    /// Grows to so many bytes, or refuses. The last eighth is for connections that hold little.
+    /// Grows the reservation to `bytes` bytes, or refuses if memory is short. The last eighth of
+    /// the limit is kept for connections that hold little.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
         let Some((intake, counted)) = self.0.as_ref().filter(|(_, it)| it.bytes < bytes) else {
             return Ok(());
@@ -192,7 +199,7 @@ impl Kept {
         Ok(())
     }
 
-    /// Counts memory that is in use already.
+    /// Sets the reservation to `bytes` bytes without a check, for memory that is already in use.
     pub(crate) fn resize(&mut self, bytes: usize) {
         if let Some((intake, counted)) = &mut self.0 {
             intake.kept_bytes.fetch_add(bytes.wrapping_sub(counted.bytes), Relaxed);
@@ -219,7 +226,7 @@ pub(crate) fn refusals() -> u64 {
     REFUSALS.load(Relaxed)
 }
 
-/// The error for a call for which memory is short now.
+/// Counts a refusal for lack of memory, and returns its error, `too many requests`.
 pub(crate) fn refusal() -> Status {
     count_refusal();
     status::TOO_MANY_REQUESTS.into()

@@ -1,8 +1,8 @@
 //! Reserves the memory of a long line of the JSON gateway, under a memory limit.
 //!
 //! Some clients decode each HTTP chunk by itself, so a line is built whole, and waits until the
-//! lines of other clients are sent. If those clients do not read, one line waits in vain. Lines
-//! that do not fit beside that memory are then sent in parts, without a wait.
+//! lines of other clients are sent. If those clients do not read, the first waiting line times out.
+//! Later lines that do not fit beside the stuck memory are then sent in parts, without a wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use super::pool::{Counted, Pool, Use};
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// Returns the memory of a whole line, if it can get that.
+/// Reserves `bytes` bytes for a whole JSON line. Returns `None` if the line must be sent in parts.
 pub(crate) async fn reserve(pool: Arc<Pool>, bytes: usize) -> Option<Counted> {
-    // In a task: a response is not polled while its client does not read, and would keep its turn.
+    // Wait in a separate task: a response is not polled while its client does not read, and would
+    // keep the lock.
     AbortOnDropHandle::new(tokio::spawn(wait(pool, bytes, WAIT_MAX))).await.ok()?
 }
 
@@ -26,7 +27,7 @@ async fn wait(pool: Arc<Pool>, bytes: usize, timeout: Duration) -> Option<Counte
     let deadline = Instant::now() + timeout;
     loop {
         let (used, max) = (pool.used(Use::Large), pool.large_max(0));
-        // Half remains for a large response.
+        // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
         *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
         if fits_beside(used) {

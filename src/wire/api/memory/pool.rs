@@ -1,7 +1,7 @@
 //! [`Pool`]: the memory that clients may hold together, under a memory limit.
 //!
-//! The program and the caches have a fixed part of the limit. Three uses share the rest. Each may
-//! take much of it alone, and gets less while the others hold some.
+//! The program and the caches have a fixed part of the limit. Three categories of use share the
+//! rest. Each may use much of it alone, and gets less while the other two hold memory.
 //!
 //! The pool is three quarters of the limit, less `PROGRAM_BYTES`. Each use always gets at least a
 //! sixteenth of the limit.
@@ -25,15 +25,16 @@ use tokio::sync::Mutex;
 use super::turns::Turns;
 use kat_core::budget;
 
-/// The program's code, its threads, and the least sizes of its buffers.
+/// The memory, in bytes, of the program's code, its threads, and its buffers at their minimum
+/// sizes.
 const PROGRAM_BYTES: usize = 48 << 20;
-/// The unit in which shares are counted.
+/// The bytes that one semaphore permit of a memory reservation stands for.
 pub(crate) const UNIT_BYTES: usize = 1024;
 
-/// A use of the pool.
+/// A category of memory use, which the pool counts and limits separately.
 #[derive(Clone, Copy)]
 pub(crate) enum Use {
-    /// Calls that are read or served, and could not wait for a share.
+    /// Calls that are being read or served, and could not wait for a reservation.
     Calls,
     /// Connections, open streams and watchers.
     Lasting,
@@ -41,18 +42,18 @@ pub(crate) enum Use {
     Large,
 }
 
-/// The memory of all connections.
+/// Accounts for the memory of all client connections, under a memory limit.
 pub(crate) struct Pool {
     limit: usize,
     used: [AtomicUsize; 3],
-    /// The shares of large requests that are read.
+    /// The budget from which large requests reserve memory before they are read, in `UNIT_BYTES`.
     pub(crate) shares: Turns,
-    /// The large bytes for which a line of JSON has waited in vain. The line whose turn it is holds
-    /// the lock.
+    /// The bytes of `Use::Large` that were still held when a JSON line's wait timed out. The first
+    /// waiting line holds the lock.
     pub(super) stuck_bytes: Mutex<usize>,
 }
 
-/// Bytes of the pool, until this is dropped.
+/// A guard that counts bytes in the memory pool until it is dropped.
 pub(crate) struct Counted {
     pool: Arc<Pool>,
     purpose: Use,
@@ -60,7 +61,7 @@ pub(crate) struct Counted {
 }
 
 impl Pool {
-    /// The pool under a limit.
+    /// Creates the pool for a process memory limit of `limit` bytes.
     pub(crate) fn new(limit: u64) -> Arc<Pool> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         Arc::new(Pool {
@@ -71,12 +72,12 @@ impl Pool {
         })
     }
 
-    /// The least that each use may have, whatever the others hold.
+    /// The memory, in bytes, that each category may always use, whatever the others hold.
     pub(crate) fn least(&self) -> usize {
         self.limit / 16
     }
 
-    /// A quarter of the limit is for the caches and queues.
+    /// The pool's size in bytes. A quarter of the memory limit is left for the caches and queues.
     fn bytes(&self) -> usize {
         (self.limit / 4 * 3).saturating_sub(PROGRAM_BYTES).max(self.limit / 4)
     }
@@ -85,25 +86,26 @@ impl Pool {
         self.used[purpose as usize].load(Relaxed)
     }
 
-    /// The most that calls may hold now.
+    /// The memory, in bytes, that calls may use now.
     pub(crate) fn calls_max(&self) -> usize {
         let others = self.used(Use::Lasting) + self.used(Use::Large);
         self.bytes().saturating_sub(others).clamp(self.least(), self.limit / 4)
     }
 
-    /// The most that connections, streams and watchers may hold now. Calls give way to them.
+    /// The memory, in bytes, that connections, streams and watchers may use now. They have priority
+    /// over calls.
     pub(crate) fn lasting_max(&self) -> usize {
         let alone = (self.bytes() - self.least()).max(self.limit / 8 * 3);
         alone.saturating_sub(self.used(Use::Large)).max(alone / 2)
     }
 
-    /// Whether the process would use at most half of the limit with so many more bytes. Idle
-    /// connections take less than they count.
+    /// Whether the process would use at most half of the memory limit after allocating `more`
+    /// bytes. Idle connections use less memory than the pool counts for them.
     pub(crate) fn is_half_empty(&self, more: usize) -> bool {
         budget::used_bytes().saturating_add(more as u64) <= self.limit as u64 / 2
     }
 
-    /// The most that one request may take beside an index of so many bytes.
+    /// The memory, in bytes, that one request may use while the key index occupies `index_bytes`.
     pub(crate) fn large_max(&self, index_bytes: usize) -> usize {
         let left =
             self.bytes().saturating_sub(self.used(Use::Lasting) + self.least() + index_bytes / 2);

@@ -1,4 +1,4 @@
-//! [`Turns`]: a semaphore whose waiters take turns by connection.
+//! [`Turns`]: a semaphore that is fair between connections.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use kat_core::replica::{Flow, Lane};
 
-/// Permits, of which all connections that wait get equally many.
+/// A semaphore that gives all waiting connections an equal number of permits.
 pub(crate) struct Turns {
     /// Lets one caller at a time wait for the permits.
     order: Lane,
@@ -18,13 +18,13 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    /// So many permits.
+    /// Creates a semaphore with `total` permits, and at least one.
     pub(crate) fn new(total: usize) -> Turns {
         let total = u32::try_from(total).unwrap_or(u32::MAX).max(1);
         Turns { order: Lane::new(1, 0), permits: Arc::new(Semaphore::new(total as usize)), total }
     }
 
-    /// Waits for permits, or for all if there are fewer.
+    /// Waits for `count` permits, or for all permits if the semaphore has fewer.
     pub(crate) async fn acquire(&self, count: usize) -> OwnedSemaphorePermit {
         let count = u32::try_from(count).unwrap_or(u32::MAX).min(self.total);
         let _first = self.order.enter(Flow::current(), count).await;
@@ -32,7 +32,7 @@ impl Turns {
         permits.expect("the semaphore is never closed")
     }
 
-    /// The same, which calls `reclaim` at intervals while it waits.
+    /// Like `acquire`, but calls `reclaim` at the interval `every` while it waits.
     pub(crate) async fn acquire_or_reclaim(
         &self,
         count: usize,

@@ -1,4 +1,4 @@
-//! [`Unsent`]: the memory that the unsent responses of a connection take.
+//! [`Unsent`]: counts the memory of a connection's unsent responses, for backpressure.
 //!
 //! A small response costs little, but a client that sends requests and never reads could
 //! have any number of them in memory. So their bytes are counted from when a response is
@@ -6,9 +6,9 @@
 //! bytes does not serve further requests until its client has read. Other connections do
 //! not wait for it.
 //!
-//! The messages of a stream count once they are encoded. Streams with large messages count
-//! each from before it is made ([`CountsAhead`]): otherwise thousands of streams that begin at
-//! once would all make theirs.
+//! The messages of a stream count once they are encoded. Streams with large messages count each
+//! message before building it ([`CountsAhead`]): otherwise thousands of streams that begin at once
+//! would all build a message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -26,49 +26,52 @@ use super::intake::Intake;
 use super::pool::Pool;
 use kat_core::budget;
 
-/// Unsent bytes that every connection may have. h2 buffers as many for one stream, so with
-/// fewer, a long list would delay the other requests of its connection.
+/// The unsent bytes that every connection may always have. h2 buffers as many for one stream, so
+/// with fewer, a long range response would delay the other requests of its connection.
 const FREE_BYTES: usize = 512 << 10;
-/// The same under a memory limit, where a thousand connections may stop reading.
+/// The unsent bytes that every connection may always have under a memory limit, where a thousand
+/// connections may stop reading.
 const LIMITED_FREE_BYTES: usize = CHUNK_BYTES / 2;
-/// Beyond that, the requests of a connection wait once it has a quarter of the bytes that
-/// are still free for all. So clients that do not read always leave memory for those that
-/// do, however many they are.
+/// Beyond its own allowance, a connection's requests wait once its unsent bytes exceed a quarter of
+/// the remaining shared limit. So any number of clients that do not read leave memory for those
+/// that do.
 const REQUESTS_PART: usize = 4;
-/// Open streams wait only at half of the free bytes, so that requests do not delay them.
+/// Open streams wait only at half of the remaining shared limit, so that requests do not delay
+/// them.
 const STREAMS_PART: usize = 2;
-/// Unsent bytes of all connections together, without the free bytes of each.
+/// The limit on the unsent bytes of all connections together, excluding each connection's
+/// allowance.
 const TOTAL_BYTES_MAX: usize = 128 << 20;
 
-/// With more unsent bytes on a connection, lists are read in short pieces.
+/// Above this many unsent bytes on a connection, long ranges are read in small chunks.
 const LONG_PIECES_MAX: usize = 4 << 20;
 
-/// How often a waiting request checks whether other connections have made room.
+/// How often a waiting request checks whether other connections have freed memory.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How often a waiting stream checks it; there may be thousands of them.
+/// How often a waiting stream checks for freed memory; there may be thousands of such streams.
 const STREAMS_LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Marks the response of a stream that waits for room itself before it makes a message
-/// (`Unsent::reserve`).
+/// Marks the response of a stream that reserves its unsent bytes itself, before it builds each
+/// message (`Unsent::reserve`).
 #[derive(Clone, Copy)]
 pub(crate) struct CountsAhead;
 
-/// The unsent bytes of all connections, without the free bytes of each.
+/// The unsent bytes of all connections together, excluding each connection's allowance.
 pub(crate) struct Total {
     bytes: AtomicUsize,
-    /// The memory that they hold besides, under a memory limit.
+    /// The pool that counts the connections' other memory; `None` without a memory limit.
     pub(crate) pool: Option<Arc<Pool>>,
 }
 
-/// The unsent bytes of one connection.
+/// Counts the response bytes that one connection has not yet written to its socket.
 pub(crate) struct Unsent {
-    /// The memory of its requests, under a memory limit.
+    /// The limiter of the connection's request memory; `None` without a memory limit.
     pub(crate) intake: Option<Arc<Intake>>,
     total: Arc<Total>,
     free_bytes: usize,
     bytes: AtomicUsize,
-    /// Requests that wait for room. The first of them holds the lock of the queue, so that
-    /// one request is woken at a time, not thousands.
+    /// The number of requests that wait for the client to read. The first of them holds the `queue`
+    /// lock, so that one request is woken at a time, not thousands.
     waiting: AtomicUsize,
     queue: Mutex<()>,
     room: Notify,
@@ -78,7 +81,7 @@ pub(crate) struct Unsent {
 }
 
 impl Unsent {
-    /// For a new connection.
+    /// Creates the counter of a new connection.
     pub(crate) fn new(total: Arc<Total>) -> Arc<Unsent> {
         Arc::new(Unsent {
             free_bytes: if total.pool.is_some() { LIMITED_FREE_BYTES } else { FREE_BYTES },
@@ -93,9 +96,9 @@ impl Unsent {
         })
     }
 
-    /// Returns when the client has read enough of the earlier responses. A call that has
-    /// waited for something else since then has to ask again before it makes its response;
-    /// otherwise thousands of calls that waited together would make theirs at once.
+    /// Waits until the client has read enough of the earlier responses. A call that then waits for
+    /// something else must call this again before it builds its response; otherwise thousands of
+    /// calls that waited together would build their responses at once.
     pub(crate) async fn has_room(&self) {
         if self.waiting.load(Ordering::Relaxed) > 0 || self.is_backed_up() {
             // Boxed, so that other calls do not carry its state.
@@ -103,7 +106,7 @@ impl Unsent {
         }
     }
 
-    /// Whether requests have to wait for the client.
+    /// Whether new requests must wait until the client has read more responses.
     pub(crate) fn is_backed_up(&self) -> bool {
         self.is_full(REQUESTS_PART)
     }
@@ -127,19 +130,20 @@ impl Unsent {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the connection has more than its part of the free bytes.
+    /// Whether the unsent bytes exceed both the connection's allowance and the remaining shared
+    /// limit divided by `part`.
     fn is_full(&self, part: usize) -> bool {
         let bytes = self.bytes.load(Ordering::SeqCst);
         bytes > self.free_bytes && bytes > self.total.bytes_left() / part
     }
 
-    /// Whether a list should be read in short pieces, because this or other connections
-    /// have many unsent bytes.
+    /// Whether a long range should be read in small chunks, because this or other connections have
+    /// many unsent bytes.
     pub(crate) fn wants_short_pieces(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > LONG_PIECES_MAX || self.is_full(REQUESTS_PART)
     }
 
-    /// Waits until an open stream may send more; its place in the queue is kept.
+    /// Polls until an open stream may send more. `place` keeps the stream's wait between polls.
     pub(crate) fn poll_stream_room(
         &self,
         cx: &mut Context<'_>,
@@ -163,15 +167,15 @@ impl Unsent {
         Poll::Ready(())
     }
 
-    /// Waits until an open stream may make a message of at most so many bytes, which count
-    /// from then on.
+    /// Waits until an open stream may build a message of at most `bytes_max` bytes, and counts
+    /// those bytes as unsent from then on.
     pub(crate) async fn reserve(self: &Arc<Unsent>, bytes_max: usize) -> Claim {
         let mut place = None;
         poll_fn(|cx| self.poll_stream_room(cx, &mut place)).await;
         self.claim(bytes_max)
     }
 
-    /// Counts bytes until the claim is dropped.
+    /// Counts `bytes` bytes as unsent until the returned claim is dropped.
     pub(crate) fn claim(self: &Arc<Unsent>, bytes: usize) -> Claim {
         self.add(bytes);
         Claim { unsent: Arc::clone(self), bytes }
@@ -194,7 +198,7 @@ impl Unsent {
         if self.waiting.load(Ordering::Relaxed) > 0 && !self.is_full(REQUESTS_PART) {
             self.room.notify_one();
         }
-        // All waiting streams wake: once, not for each piece that is sent.
+        // Wake all waiting streams once, not for each chunk that is sent.
         if self.has_waiting_streams.load(Ordering::SeqCst)
             && !self.is_full(REQUESTS_PART)
             && self.has_waiting_streams.swap(false, Ordering::SeqCst)
@@ -225,7 +229,7 @@ impl Total {
     }
 }
 
-/// The place of an open stream that waits for room.
+/// The pending wait of an open stream whose connection has too many unsent bytes.
 pub(crate) type Queued = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Counts a request as waiting, until it is dropped.
@@ -244,19 +248,20 @@ impl Drop for Place<'_> {
     }
 }
 
-/// Bytes that are counted until this is dropped.
+/// A guard that counts bytes as unsent on their connection until it is dropped.
 pub(crate) struct Claim {
     unsent: Arc<Unsent>,
     bytes: usize,
 }
 
 impl Claim {
-    /// Whether no bytes are left in it.
+    /// Whether the claim has no bytes left.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// Splits so many bytes off, and counts those that were not claimed before.
+    /// Splits off a claim of `bytes` bytes. If this claim has fewer, the difference is newly
+    /// counted.
     pub(crate) fn take(&mut self, bytes: usize) -> Claim {
         let missing = bytes.saturating_sub(self.bytes);
         self.unsent.add(missing);
