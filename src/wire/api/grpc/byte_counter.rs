@@ -7,20 +7,20 @@ use prometheus::IntCounter;
 
 use crate::api::memory::chunks::PREFIX_BYTES;
 
-/// Follows the messages of one body, whose chunks may end anywhere.
+/// Counts the message bytes of one gRPC body, whose chunks may end anywhere in a message.
 pub(crate) struct ByteCounter {
     counter: IntCounter,
-    /// Bytes of the next prefix that have passed.
+    /// The number of bytes of the current message's prefix that have been seen.
     prefix_len: usize,
-    /// The bytes left of the current message, or its length so far while its prefix passes.
+    /// The bytes left of the current message, or its partial length while its prefix is being read.
     left: u32,
-    /// The longest message so far, and whether any was compressed.
+    /// The length of the longest message so far, in bytes, and whether any message was compressed.
     pub(crate) longest: u32,
     pub(crate) has_compressed: bool,
 }
 
 impl ByteCounter {
-    /// Starts at the beginning of a body.
+    /// Creates a counter for a new body, which adds its message bytes to the metric `counter`.
     pub(crate) fn new(counter: &IntCounter) -> ByteCounter {
         ByteCounter {
             counter: counter.clone(),

@@ -14,10 +14,10 @@ use crate::api::grpc::response::Body;
 use crate::api::grpc::trailers::match_etcd;
 use crate::api::memory::unsent::{Claim, CountsAhead, Queued, Unsent};
 
-/// Memory of a response besides its bytes, until its HTTP/2 stream is closed.
+/// The memory overhead of a response, in bytes, until its HTTP/2 stream is closed.
 const RESPONSE_BYTES: usize = 1024;
 
-/// Begins to count a response.
+/// Wraps a response's body, so that its bytes count as unsent until they are written to the socket.
 pub(crate) fn count(
     unsent: &Arc<Unsent>,
     mut response: http::Response<Body>,
@@ -28,7 +28,7 @@ pub(crate) fn count(
         let made = match &body {
             Body::Message(message) => message.len(),
             Body::Other(body) => usize::try_from(body.size_hint().lower()).unwrap_or(0),
-            // These are made piece by piece.
+            // These bodies are produced chunk by chunk.
             _ => 0,
         };
         // Open streams are not counted: HTTP/2 limits their number.
@@ -51,10 +51,11 @@ pub(crate) fn count(
 pub(crate) struct CountedBody {
     body: Body,
     unsent: Arc<Unsent>,
-    /// Bytes that are in memory already.
+    /// The claim for the body's bytes that are already in memory.
     made: Claim,
     _response: Claim,
-    /// Whether it waits for room itself. The bytes that it has counted would block it here.
+    /// Whether the stream reserves its unsent bytes itself. It then must not wait here, where its
+    /// own reservation would block it.
     counts_ahead: bool,
     queued: Option<Queued>,
     /// Counts the messages of a gRPC call for the metrics.
@@ -62,13 +63,13 @@ pub(crate) struct CountedBody {
 }
 
 impl CountedBody {
-    /// Marks the body as that of a gRPC call.
+    /// Marks the body as a gRPC response, whose message bytes `counter` adds to the metrics.
     pub(crate) fn set_counter(&mut self, counter: ByteCounter) {
         self.counter = Some(counter);
     }
 }
 
-/// Bytes that are counted until they are written to the socket.
+/// A chunk of a response, which counts as unsent until it is written to the socket.
 pub(crate) struct CountedBytes {
     bytes: Bytes,
     _claim: Claim,

@@ -25,19 +25,19 @@ use kat_core::store::RangeRows;
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
-/// One call, once its message has arrived.
+/// The state of one Put, Range, Txn or DeleteRange call that is served without tonic.
 struct DirectCall<'a> {
     services: &'a Services,
     caller: &'a Credentials,
     /// The budget for large responses; none for calls of the agent without a memory limit.
     budget: Option<&'a Budget>,
-    /// The unsent bytes and the load of the connection.
+    /// The connection's counter of unsent bytes, and its load account.
     unsent: &'a Arc<Unsent>,
     account: &'a Arc<Account>,
     start: CallStart,
     message: Bytes,
     tally: Tally<&'a Account>,
-    /// The memory of the response.
+    /// The memory reserved for the response.
     share: Option<Share>,
     held: Option<Reserved>,
 }
@@ -57,7 +57,8 @@ macro_rules! serve {
 }
 
 impl Services {
-    /// Serves a call. With `has_budget`, a large response takes a share of the budget.
+    /// Serves a KV call without tonic. With `has_budget`, a large response reserves its memory from
+    /// the response budget.
     pub(crate) async fn call_directly(
         &self,
         method: Direct,
@@ -66,8 +67,8 @@ impl Services {
         has_budget: bool,
         (unsent, account): (&Arc<Unsent>, &Arc<Account>),
     ) -> GrpcResponse {
-        // Also while authentication is off: this member may be behind, and learn before it
-        // reads that authentication is on.
+        // Read the credentials even while authentication is off: this member may lag, and learn
+        // before its read that authentication is on.
         let caller = Credentials::read(request.headers(), request.extensions());
         let member = &*self.member;
         let mut call = DirectCall {
@@ -92,7 +93,8 @@ impl Services {
             match method {
                 Direct::Put => call.put().await,
                 Direct::Range => call.range().await,
-                // Boxed, because they need more memory than the others, which all calls would take.
+                // Boxed, because these two futures are larger, and would enlarge every call's
+                // future.
                 Direct::Txn => boxed(call.txn()).await,
                 Direct::DeleteRange => boxed(call.delete_range()).await,
             }
@@ -129,7 +131,7 @@ impl DirectCall<'_> {
             Listing { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
         let (tally, held) = (self.tally.continued(Arc::clone(self.account)), self.held.take());
         Ok(response::respond_rows(&response, listing, move || {
-            // The memory of its chunks is held until the list ends.
+            // Hold the memory of the response's chunks until the last chunk is sent.
             let _held = &held;
             tally.count_sent(0);
         }))
@@ -150,7 +152,8 @@ impl DirectCall<'_> {
         Ok(self.respond(response, Reply::ResponseDeleteRange).await)
     }
 
-    /// Counts the call with a response of this size, and returns its log.
+    /// Records the call, with a response of `bytes` bytes, in the load statistics. Returns its
+    /// logger.
     fn finish(&mut self, bytes: usize) -> RequestLog<'_> {
         let took = self.tally.finish(bytes);
         let DirectCall { services, start, message, tally, .. } = &*self;

@@ -54,7 +54,7 @@ pub(crate) struct Dispatcher {
     pub(crate) account: Arc<Account>,
 }
 
-/// Counts the calls of a client library. Most connections have one client.
+/// The cached request counters for one client library version. Most connections use only one.
 struct VersionCounters {
     version: String,
     unary: IntCounter,
@@ -156,7 +156,8 @@ impl Dispatcher {
         response
     }
 
-    /// Begins to count the load of a call that tonic serves.
+    /// Creates the load record (tally) of a call that tonic serves, and adds it to the request's
+    /// extensions.
     fn add_tally(
         &self,
         request: &mut http::Request<Inbound>,
@@ -187,7 +188,8 @@ impl Dispatcher {
         request.map(|body| RequestBody::new(body, kind, bytes_max, counter).counted(intake))
     }
 
-    /// A host program is exempt unless memory is limited.
+    /// Whether large responses must reserve memory. The in-process agent or embedding program is
+    /// exempt unless there is a memory limit.
     fn has_budget(&self) -> bool {
         self.client.source != Source::Agent || self.unsent.intake.is_some()
     }
@@ -253,7 +255,7 @@ impl Dispatcher {
         let (mut kept, held) =
             (Kept::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
         if let Err(refusal) = kept.grow_to(STREAM_BYTES) {
-            // At this code clients try again, and keep their watchers and leases.
+            // On `Unavailable`, clients retry and keep their watchers and leases.
             open.end(Code::Unavailable);
             return Status::unavailable(refusal.message()).into_http();
         }
@@ -282,8 +284,8 @@ impl Dispatcher {
         })
     }
 
-    /// The code of a response without a stream. Errors of tonic's decoder get the code and
-    /// text that etcd sends, which clients compare.
+    /// Returns a non-streaming response with its gRPC status code. Errors of tonic's decoder get
+    /// the code and text that etcd sends, which clients compare.
     fn read(&self, response: GrpcResponse, kind: Kind) -> (GrpcResponse, Code) {
         let Some(status) = response
             .headers()
@@ -301,7 +303,7 @@ impl Dispatcher {
     }
 }
 
-/// What a client asks for in the headers of its call.
+/// The timeout and the `hasleader` flag from a call's headers.
 struct CallOptions {
     timeout: Option<Duration>,
     wants_leader: bool,
@@ -347,7 +349,8 @@ impl Services {
             Err(status) => return status.into_http(),
         };
         tally.with(|tally| tally.finish(message.len().saturating_sub(PREFIX_BYTES)));
-        // A large response that was not weighed before is in memory while it waits.
+        // A large response without an earlier reservation is already in memory while it waits for
+        // one.
         let is_unweighed = share.is_none() && message.len() >= budget::large_bytes_min();
         let intake = unsent.intake.as_ref().filter(|_| is_unweighed);
         let _held = match intake.map(|intake| intake.hold(message.len())).transpose() {

@@ -1,7 +1,7 @@
 //! [`Handlers`]: connects each gRPC method to the function of its service, through tonic.
 //!
 //! tonic's generated servers do the same, but compile its framing and compression for each message
-//! type. Here all unary methods share one copy, which passes messages without their types.
+//! type. Here all unary methods share one copy of that code, which passes type-erased messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ type Function<S, T, U> = for<'a> fn(&'a S, Request<T>) -> Reply<'a, U>;
 
 /// Serves the calls of one method.
 pub(crate) trait Handler: Send + Sync {
-    /// Serves a call whose request messages may each have `bytes_max`.
+    /// Serves a call whose request messages may each have up to `bytes_max` bytes.
     fn call(
         &self,
         request: http::Request<RequestBody>,
@@ -43,7 +43,7 @@ pub(crate) trait Handler: Send + Sync {
 pub(crate) struct Handlers(BTreeMap<&'static str, Box<dyn Handler>>);
 
 impl Handlers {
-    /// Adds the handler of a method, which is named as its Rust function is.
+    /// Adds the handler of a gRPC method. `function` is the method's name in snake case.
     pub(super) fn add(&mut self, service: &str, function: &str, handler: Box<dyn Handler>) {
         let name = function.replace('_', "");
         let is_named =

@@ -1,12 +1,12 @@
 //! [`Inbound`]: the body of a request, whose unread bytes count under a memory limit.
 //!
-//! h2 buffers up to a window for each stream, and does not report how much. A service reads no
-//! request while its client reads no response. So a task reads ahead for calls that may not read
-//! for long, and counts its backlog. If the backlog is full, the task pauses and counts the window
-//! too. An idle stream counts nothing here.
+//! h2 buffers up to a flow-control window for each stream, and does not report how much. A service
+//! reads no request while its client reads no response. So, for calls that may stop reading for
+//! long, a task reads ahead and counts its backlog. If the backlog is full, the task pauses and
+//! counts the window too. An idle stream counts nothing here.
 //!
-//! If the intake refuses the backlog, the task drops it and the body, and h2 discards further
-//! bytes. The call then reads that refusal.
+//! If the connection's memory limiter (`Intake`) refuses the backlog, the task drops the backlog
+//! and the body, and h2 discards further bytes. The call's next read returns the refusal.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -25,33 +25,35 @@ use crate::api::grpc::lingering::Lingering;
 use crate::api::memory::intake::{Intake, stream_window_bytes};
 use kat_core::replica::Meter;
 
-/// The backlog at which the task pauses; then the client waits.
+/// The backlog, in bytes, at which the read-ahead task pauses, so that the client has to wait.
 const BACKLOG_BYTES_MAX: usize = 16 << 10;
-/// The most that the call gets at a time. A backlog up to this size is a part of the call's memory.
+/// The maximum bytes that the call receives at a time. A backlog up to this size is covered by the
+/// call's own memory.
 const CHUNK_BYTES: usize = 2 << 10;
 
 /// The body of a request.
 pub(crate) enum Inbound {
-    /// The call reads it from the connection.
+    /// A body that the call reads directly from the connection.
     Direct(Lingering),
-    /// The gateway makes it of JSON.
+    /// A body that the JSON gateway produces from JSON.
     Gateway(axum::body::Body),
-    /// A task reads it ahead.
+    /// A body that a task reads ahead, to count its unread bytes.
     Ahead {
         chunks: mpsc::Receiver<Bytes>,
-        /// `None` once its result was read.
+        /// The read-ahead task; `None` once its result was read.
         task: Option<AbortOnDropHandle<Result<(), BoxError>>>,
     },
 }
 
 impl Inbound {
-    /// Counts the unread bytes from now on.
+    /// Starts a read-ahead task that counts the body's unread bytes against `intake`.
     pub(crate) fn counted(self, intake: &Arc<Intake>) -> Inbound {
         let Inbound::Direct(body) = self else { return self };
         let (tx, chunks) = mpsc::channel(0);
         let mut reading = Box::pin(read_ahead(body, tx, Arc::clone(intake)));
-        // The call gets a request that has arrived at once. Otherwise a burst of new streams would
-        // take all memory before the first of them creates its watcher.
+        // Poll once, so that the call immediately gets a request that has already arrived.
+        // Otherwise a burst of new streams would use all memory before the first of them creates
+        // its watcher.
         let ended = (&mut reading).now_or_never();
         let task = tokio::spawn(Meter::current().scope(async move {
             match ended {
@@ -63,7 +65,7 @@ impl Inbound {
     }
 }
 
-/// Passes a body on in chunks, until it ends or the call does.
+/// Forwards a body to `tx` in chunks, until the body or the call ends.
 async fn read_ahead(
     mut body: Lingering,
     mut tx: mpsc::Sender<Bytes>,
@@ -92,7 +94,8 @@ async fn read_ahead(
             }
             frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)), if is_open && !is_paused => {
                 is_open = frame.is_some() && !body.is_end_stream();
-                // A copy, because a short frame keeps the whole buffer of its connection.
+                // Copy the data, because even a short frame keeps its connection's whole buffer
+                // alive.
                 if let Some(Ok(data)) = frame.transpose()?.map(Frame::into_data) {
                     backlog.reserve_exact(data.len());
                     backlog.extend_from_slice(&data);
@@ -104,7 +107,7 @@ async fn read_ahead(
     Ok(())
 }
 
-/// Returns the refusal in an error of a body, or else the error.
+/// Extracts the gRPC status from a body's error. Returns the error unchanged if it is no status.
 pub(crate) fn refusal(error: BoxError) -> Result<Status, BoxError> {
     error.downcast().map(|status| *status)
 }

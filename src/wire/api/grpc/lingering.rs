@@ -19,10 +19,12 @@ use tokio::time::timeout;
 
 use kat_core::budget;
 
-/// How long the rest of a request is discarded; then h2 resets the stream. A stop waits for it.
+/// How long the rest of a request is read and discarded before h2 resets the stream. A server
+/// shutdown waits for this time.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// The bodies that may linger in this process, at about 1 KiB each. Further ones are dropped.
+/// Limits the unfinished bodies that this process drains, at about 1 KiB each. Further ones are
+/// dropped.
 static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(budget::scaled(1 << 16)));
 
 /// The body of a request. If it is dropped unfinished, a task discards its rest.

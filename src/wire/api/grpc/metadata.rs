@@ -12,7 +12,7 @@ use crate::api::status::{self, Refusal};
 
 type GrpcResponse = Response<Body>;
 
-/// The headers that matter, read in one pass.
+/// The request headers that the dispatcher uses, read in one pass.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Metadata<'a> {
     /// Whether the content type is gRPC's.
@@ -21,7 +21,7 @@ pub(crate) struct Metadata<'a> {
     pub(crate) wants_leader: bool,
     /// The client's timeout for the call.
     pub(crate) timeout: Option<Duration>,
-    /// Whether the timeout cannot be read.
+    /// Whether the `grpc-timeout` header is malformed.
     has_bad_timeout: bool,
     /// The version of the client library.
     pub(crate) api_version: Option<&'a [u8]>,
@@ -31,7 +31,7 @@ pub(crate) struct Metadata<'a> {
     pub(crate) origin: Option<&'a HeaderValue>,
 }
 
-/// Headers of a call that are read, here and as `Credentials`.
+/// The names of the headers that `Metadata` or `Credentials` read.
 const READ: [&str; 9] = [
     "content-type",
     "grpc-timeout",
@@ -44,11 +44,11 @@ const READ: [&str; 9] = [
     "grpcgateway-accept",
 ];
 
-/// More headers than the calls of client libraries have.
+/// The header count above which unused headers are dropped. Client libraries send fewer.
 const HEADERS_MAX: usize = 32;
 
-/// Drops headers that are not read, if a call has many. Each may take one byte of the
-/// connection, and takes a hundred in memory for as long as the call waits for its message.
+/// Drops the unused headers of a call that has many. A header may cost one byte on the wire, but a
+/// hundred bytes of memory for as long as the call waits for its message.
 pub(crate) fn drop_unread(headers: &mut HeaderMap) {
     if headers.len() <= HEADERS_MAX {
         return;
@@ -81,7 +81,7 @@ impl<'a> Metadata<'a> {
                     metadata.has_bad_timeout = metadata.timeout.is_none();
                 }
                 "grpc-encoding" => metadata.is_compressed = value != "identity",
-                // If it is repeated, etcd takes the first.
+                // If the header is repeated, etcd uses the first value.
                 "client-api-version" => {
                     metadata.api_version = metadata.api_version.or(Some(value.as_bytes()));
                 }
@@ -99,8 +99,8 @@ impl<'a> Metadata<'a> {
         std::str::from_utf8(version).map_err(|_utf8| status::INVALID_CLIENT_API_VERSION)
     }
 
-    /// The response to a call that is not served: it is not gRPC, it comes from a web page of
-    /// another machine, or its time is over.
+    /// Returns the error response if a call is not gRPC, comes from a web page on another host, or
+    /// has a malformed or zero timeout. Returns `None` if the call may be served.
     pub(crate) fn refuse(&self, access: &Access) -> Option<GrpcResponse> {
         if self.origin.is_some_and(|origin| !access.covers_origin(origin)) {
             return Some(early(StatusCode::FORBIDDEN, Status::permission_denied(FOREIGN)));
@@ -148,8 +148,8 @@ fn early(code: StatusCode, status: Status) -> GrpcResponse {
     response
 }
 
-/// Sets the headers by which tonic compresses the response if the request is compressed. Most
-/// clients accept compression, and few want to pay for it.
+/// Sets the headers so that tonic compresses the response only if the request is compressed. Most
+/// clients accept compression, but few want its CPU cost.
 pub(crate) fn compress_like_request<T>(mut request: Request<T>) -> Request<T> {
     let headers = request.headers_mut();
     headers.remove(ACCEPT_ENCODING);

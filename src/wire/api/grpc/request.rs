@@ -26,12 +26,12 @@ use crate::api::methods::Kind;
 use crate::api::services::txn_size;
 use crate::api::status;
 
-/// Memory that is reserved for a message before its bytes have arrived.
+/// The maximum bytes that are allocated for a message before its data has arrived.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
 
-/// No message grows more when it is unpacked.
+/// The largest factor by which a gzip message can grow when it is decompressed.
 const GZIP_RATIO_MAX: usize = 1032;
-/// The buffer and the state of a call that tonic serves.
+/// The memory, in bytes, of the buffer and state of a call that tonic serves.
 const TONIC_CALL_BYTES: usize = 8 << 10;
 
 /// Decodes a protobuf message.
@@ -39,8 +39,8 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
     M::decode(message).map_err(|error| status::undecodable(&error.to_string(), Kind::Unary))
 }
 
-/// Reads the first message of a body, once the intake has memory for it. A compressed message is
-/// refused: such calls are served by tonic.
+/// Reads the first message of a body, and returns it with its memory reservation if there is an
+/// `intake`. A compressed message is refused: such calls are served by tonic.
 pub(crate) async fn receive(
     mut body: Inbound,
     bytes_max: usize,
@@ -58,21 +58,21 @@ pub(crate) async fn receive(
     Ok((reader.finish()?, held))
 }
 
-/// Puts a message together from the pieces in which it arrives.
+/// Assembles one gRPC message from the chunks in which it arrives.
 pub(crate) struct MessageReader {
     bytes_max: usize,
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of the prefix that have arrived.
     prefix_len: usize,
     message: BytesMut,
-    /// Counts the message of a call that cannot pause, while it arrives.
+    /// The limiter that counts the message while it arrives, for a call that cannot pause.
     intake: Option<Arc<Intake>>,
     held: Option<Held>,
     stalled: Option<BoxFuture<'static, Status>>,
 }
 
 impl MessageReader {
-    /// Reads a message of at most so many bytes.
+    /// Creates a reader for a message of at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
         let (prefix, message) = ([0; PREFIX_BYTES], BytesMut::new());
         let (intake, held, stalled) = (None, None, None);
@@ -104,7 +104,8 @@ impl MessageReader {
         Ok(held)
     }
 
-    /// The same time limit for a message that is counted while it arrives.
+    /// Polls the stall timeout of a message whose memory is counted while it arrives. `Ready` holds
+    /// the error for the client.
     fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let (Some(intake), Some(_)) = (&self.intake, &self.held) else { return Poll::Pending };
         self.stalled.get_or_insert_with(|| Arc::clone(intake).stalled().boxed()).poll_unpin(cx)
@@ -114,7 +115,7 @@ impl MessageReader {
         self.prefix_len == PREFIX_BYTES
     }
 
-    /// Takes the next piece of the body.
+    /// Appends the next chunk of the body. Fails if the message is too large, or memory is short.
     pub(crate) fn take(&mut self, mut data: Bytes) -> Result<(), Status> {
         if self.prefix_len < PREFIX_BYTES {
             let count = data.len().min(PREFIX_BYTES - self.prefix_len);
@@ -176,23 +177,25 @@ pub(crate) struct RequestBody {
     body: Inbound,
     form: Form,
     counter: ByteCounter,
-    /// The memory of the one message. The dispatcher keeps it until the call ends.
+    /// The memory reservation of the call's single message. The dispatcher keeps it until the call
+    /// ends.
     pub(crate) held: Arc<OnceLock<Held>>,
 }
 
-/// The messages that a body has.
+/// The kind of messages that a request body carries, with the state for reading them.
 enum Form {
     /// One message; `None` once tonic has read it.
     One(Option<MessageReader>),
-    /// A txn, with the most operations that its lists may have. They are counted before the txn
-    /// is decoded, which would take a hundred times its memory.
+    /// A txn, and the maximum number of operations in each of its lists. The operations are counted
+    /// first, because decoding could use a hundred times the message's size.
     Txn(Option<MessageReader>, usize),
-    /// Any number of messages up to a size. tonic keeps a buffer for the longest.
+    /// A stream of messages, with its memory reservation and the maximum message size in bytes.
+    /// tonic keeps a buffer as large as the longest message.
     Stream(Kept, usize),
 }
 
 impl RequestBody {
-    /// The body of a call of this kind, with messages up to this size.
+    /// Wraps the body of a call whose messages may have up to `bytes_max` bytes.
     pub(crate) fn new(
         body: Inbound,
         kind: Kind,
@@ -206,7 +209,8 @@ impl RequestBody {
         RequestBody { body, form, counter, held: Arc::default() }
     }
 
-    /// Counts the memory of its messages, under a memory limit.
+    /// Makes the body count its messages' memory against `intake`, which exists under a memory
+    /// limit.
     pub(crate) fn counted(mut self, intake: Option<Arc<Intake>>) -> RequestBody {
         match &mut self.form {
             Form::One(Some(reader)) => reader.intake = intake,
@@ -221,7 +225,7 @@ impl RequestBody {
         self
     }
 
-    /// Counts the operations, if this is a txn.
+    /// Marks a unary body as a txn, whose lists are checked against `ops_max` before decoding.
     pub(crate) fn of_txn(self, ops_max: usize) -> RequestBody {
         let form = match self.form {
             Form::One(reader) => Form::Txn(reader, ops_max),
@@ -231,7 +235,7 @@ impl RequestBody {
     }
 }
 
-/// The next piece of a body's data.
+/// Polls the next data chunk of a body, and skips trailers.
 fn poll_data(body: &mut Inbound, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
     loop {
         let frame = match std::task::ready!(Pin::new(&mut *body).poll_frame(cx)) {
@@ -285,14 +289,15 @@ fn poll_message(
     Poll::Ready(Some(message))
 }
 
-/// Gives a refusal for lack of memory the code at which clients open their stream again.
+/// Changes a refusal for lack of memory to `Unavailable`, on which clients reopen their stream.
 fn retried(status: Status) -> Status {
     let is_refusal = status.message() == status::TOO_MANY_REQUESTS.text();
     if is_refusal { Status::unavailable(status.message()) } else { status }
 }
 
-/// The memory of a stream's requests beyond that of short ones. tonic's buffer doubles when it
-/// grows, and a few long messages fill the window of HTTP/2.
+/// Returns the extra memory, in bytes, of a stream whose longest request has `longest` bytes.
+/// tonic's buffer doubles when it grows, and a few long messages fill the HTTP/2 flow-control
+/// window.
 fn stream_bytes(longest: usize) -> usize {
     if longest <= TONIC_CALL_BYTES { 0 } else { 2 * longest + stream_window_bytes() as usize }
 }

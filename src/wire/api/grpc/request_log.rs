@@ -1,8 +1,8 @@
 //! Writes etcd's log lines about calls: `request stats` for slow unary calls, or for all of
 //! them at level debug; and `apply request took too long` for slow reads.
 //!
-//! Values are never logged, only their sizes. A warning has more fields than etcd's: the prefix and
-//! the client of the call, and those of the busiest load, which it may have waited for.
+//! Values are never logged, only their sizes. A warning has more fields than etcd's: the call's key
+//! prefix and client, and the busiest prefix and client, for which the call may have waited.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ const CONTENT_BYTES_MAX: usize = 4096;
 /// When a call began, and where it came from.
 #[derive(Clone, Copy)]
 pub(crate) struct CallStart {
-    /// When it began.
+    /// The time at which the call began.
     pub(crate) began: Instant,
     /// The client's address; none for calls inside this process.
     pub(crate) remote: Option<SocketAddr>,
@@ -41,7 +41,7 @@ struct Sizes {
     response_bytes: i64,
 }
 
-/// The sizes of calls for which etcd logs none.
+/// The placeholder sizes for calls whose sizes etcd does not log.
 const UNKNOWN_SIZES: Sizes =
     Sizes { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
 
@@ -51,7 +51,7 @@ impl CallStart {
         CallStart { began: Instant::now(), remote }
     }
 
-    /// Logs a call that took so long, if it is slow or debug lines are on.
+    /// Logs a call of the duration `took`, if it is slow or debug logging is on.
     pub(crate) fn log(
         self,
         member: &Member,
@@ -119,7 +119,7 @@ pub(crate) struct RequestLog<'a> {
     pub(crate) member: &'a Member,
     pub(crate) start: CallStart,
     pub(crate) took: Duration,
-    /// The request.
+    /// The encoded request.
     pub(crate) message: &'a Bytes,
     pub(crate) tally: &'a Tally<&'a Account>,
 }
@@ -147,13 +147,13 @@ impl RequestLog<'_> {
         self.log_range(response.count, || (response.kvs.len(), response.encoded_len()));
     }
 
-    /// Logs a list that is read while it is sent; its size is known already.
+    /// Logs a range whose rows are read while they are sent; their size is already known.
     pub(crate) fn rows(&self, frame: &pb::RangeResponse, rows: &RangeRows) {
         self.log_range(frame.count, || (rows.keys_left(), frame.encoded_len() + rows.bytes()));
     }
 
-    /// Logs a range that found `count` keys; `size` returns how many are in the response,
-    /// and its bytes.
+    /// Logs a range that found `count` keys. `size` returns the number of keys in the response, and
+    /// the response's size in bytes.
     fn log_range(&self, count: i64, size: impl Fn() -> (usize, usize)) {
         let content = || {
             let request = pb::RangeRequest::decode(self.message.clone()).unwrap_or_default();
@@ -166,7 +166,7 @@ impl RequestLog<'_> {
         self.log(Direct::Range, || (self.sizes(0, count, size().1), content()));
     }
 
-    /// A txn was answered.
+    /// Logs a txn.
     pub(crate) fn txn(&self, response: &pb::TxnResponse) {
         let request = || pb::TxnRequest::decode(self.message.clone()).unwrap_or_default();
         let is_read = || {

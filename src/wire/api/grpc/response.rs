@@ -23,7 +23,8 @@ use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
-/// Takes the response of a tonic service.
+/// Converts a tonic service's response. If the service encodes its messages itself, they become the
+/// body.
 pub(crate) fn of_tonic(mut response: http::Response<tonic::body::Body>) -> http::Response<Body> {
     let own = encoded::take(response.extensions_mut());
     response.map(|body| own.map_or(Body::Other(body), Body::Chunks))
@@ -32,9 +33,9 @@ pub(crate) fn of_tonic(mut response: http::Response<tonic::body::Body>) -> http:
 /// The body of a response.
 #[derive(Default)]
 pub(crate) enum Body {
-    /// One message, then success.
+    /// One encoded message, followed by the trailers for success.
     Message(Bytes),
-    /// Bytes that are read or encoded while they are sent, then success or their error.
+    /// Chunks that are read or encoded while they are sent, followed by trailers with the status.
     Chunks(Chunks),
     /// The trailers for success.
     Success,
@@ -91,8 +92,8 @@ impl HttpBody for Body {
         }
     }
 
-    /// No size for messages: otherwise hyper would add a `content-length`, which gRPC does
-    /// not need.
+    /// Reports no size for gRPC messages: otherwise hyper would add a `content-length`, which gRPC
+    /// does not need.
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Other(body) => body.size_hint(),
@@ -107,8 +108,8 @@ pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
     encode(message, false).map_or_else(Status::into_http, |it| with_body(Body::Message(it)))
 }
 
-/// Makes the response with this message. A large one takes a share of the budget, if there
-/// is a budget.
+/// Builds the response for a message. If there is a budget, a large message first reserves its
+/// memory from it.
 async fn respond_counted(
     message: &impl Message,
     budget: Option<&Budget>,
@@ -119,8 +120,8 @@ async fn respond_counted(
     send_with_share(respond(message), share)
 }
 
-/// Makes a response with lists of keys. A large one is encoded piece by piece, so that its
-/// values are not in memory twice, and other requests are not delayed by its encoding.
+/// Builds a response with lists of keys. A large response is encoded chunk by chunk, so that its
+/// values are not in memory twice, and its encoding does not delay other requests.
 pub(crate) async fn respond_in_pieces<M: Message>(
     message: M,
     kind: fn(M) -> Reply,
@@ -175,8 +176,8 @@ pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
     Ok(message)
 }
 
-/// Makes the response with a list that is read while it is sent; `frame` is the response
-/// without its keys.
+/// Builds a range response whose rows are read from the store while they are sent. `frame` is the
+/// response without its keys.
 pub(crate) fn respond_rows(
     frame: &RangeResponse,
     rows: Listing<RangeRows>,

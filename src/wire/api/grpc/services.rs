@@ -48,13 +48,14 @@ pub(crate) struct Services {
     pub(crate) gateway_calls: Arc<Semaphore>,
     /// The unsent bytes of all connections.
     pub(crate) unsent: Arc<Total>,
-    /// The certificates of all connections.
+    /// The client certificates of all connections.
     pub(crate) certificates: ClientCertificates,
-    /// The calls of the last minute, by client and prefix.
+    /// The load statistics of the last minute, by client and prefix.
     pub(crate) load: Arc<Load>,
 }
 
-/// Makes the table of handlers from each service's trait, value, and methods by their kind.
+/// Builds the handler table from each service's trait, its instance, and its methods by streaming
+/// kind.
 macro_rules! handlers {
     ($($module:ident::$trait:ident = $service:expr => { $($kind:ident: $($name:ident)*;)* })*) => {{
         let mut all = Handlers::default();

@@ -22,14 +22,14 @@ use crate::api::status::{self, Refusal};
 /// How many election timeouts a stream with `hasleader` lasts without a raft leader.
 const LEADERLESS_MAX: u32 = 3;
 
-/// The memory of an open stream: its task, its buffer and its state in HTTP/2.
+/// The memory of an open stream, in bytes: its task, its buffer and its HTTP/2 state.
 pub(crate) const STREAM_BYTES: usize = 12 << 10;
 
-/// An open call. If it is dropped before its end, the client has cancelled it.
+/// Tracks an open call for the metrics. A call that is dropped before `end` counts as cancelled.
 pub(crate) struct OpenCall {
     pub(crate) call: Arc<Call>,
     is_ended: bool,
-    /// When it began, if the duration of calls is measured.
+    /// The call's start time, if the duration of calls is measured.
     began: Option<Instant>,
 }
 
@@ -40,7 +40,7 @@ impl OpenCall {
         OpenCall { call, is_ended: false, began }
     }
 
-    /// Counts its end.
+    /// Counts the end of the call, with its status code.
     pub(crate) fn end(mut self, code: Code) {
         self.is_ended = true;
         self.count(code);
@@ -57,7 +57,7 @@ impl OpenCall {
         }
     }
 
-    /// Ends it with an error.
+    /// Ends the call with an error, and returns the error response.
     pub(crate) fn refuse(self, refusal: Refusal) -> http::Response<Body> {
         let status = Status::from(refusal);
         self.end(status.code());
@@ -73,8 +73,8 @@ impl Drop for OpenCall {
     }
 }
 
-/// Returns the reason when a stream must end: the server stops, the client's deadline has
-/// passed, or there is no raft leader and the client asked for one.
+/// Waits until a stream must end, and returns the reason: the server stops, the client's deadline
+/// has passed, or there is no raft leader and the client set `hasleader`.
 pub(crate) async fn end_of_stream(
     member: Arc<Member>,
     stop: CancellationToken,
@@ -112,10 +112,11 @@ pub(crate) struct StreamBody {
     body: Body,
     end: Option<Pin<Box<dyn Future<Output = Refusal> + Send>>>,
     open: Option<OpenCall>,
-    /// The largest message that the server receives.
+    /// The maximum size of a request message, in bytes.
     bytes_max: usize,
     tally: SharedTally,
-    /// The service of a stream in both directions counts its messages itself.
+    /// Whether this body counts sent messages in the load. The service of a bidirectional stream
+    /// counts them itself.
     counts_messages: bool,
     kept: Kept,
 }
@@ -133,7 +134,8 @@ impl StreamBody {
         StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
     }
 
-    /// Counts the call now, and its messages as they are sent.
+    /// Records the call in the load statistics now, and its messages as they are sent. `kept` holds
+    /// the stream's memory.
     pub(crate) fn counted(mut self, tally: SharedTally, kept: Kept) -> StreamBody {
         tally.with(|tally| tally.finish(0));
         (self.tally, self.kept) = (tally, kept);
@@ -152,7 +154,8 @@ impl StreamBody {
         self.kept.grow_to(if is_kept { bytes } else { 0 })
     }
 
-    /// The service stops working for the stream now, not when the client has read its end.
+    /// Ends the stream with an error. The service's body is dropped now, not when the client has
+    /// read the trailers.
     fn fail(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.close(status.code());
         self.body = Body::End;

@@ -1,4 +1,4 @@
-//! Gives `grpc-message` the bytes that etcd sends.
+//! Encodes the `grpc-message` trailer byte for byte as etcd does.
 //!
 //! Erlang's eetcd, which RabbitMQ ships, matches errors by the raw text, and waits for an empty
 //! message after a success. tonic omits that, and escapes more characters than gRPC requires.
@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Corrects the message of headers or trailers that have a status.
+/// Rewrites `grpc-message` to etcd's form, if the headers or trailers have a `grpc-status`.
 pub(crate) fn match_etcd(headers: &mut HeaderMap) {
     if !headers.contains_key(&STATUS) {
         return;
