@@ -29,27 +29,27 @@ use crate::api::services::txn_size;
 use crate::api::status;
 use crate::net::respond::{JSON, respond};
 
-/// How much larger JSON may be than the largest message. Base64 takes four bytes for three;
-/// the rest is for names and numbers.
+/// The factor by which a JSON request may exceed the largest gRPC message. Base64 needs four bytes
+/// for three; the rest is for field names and numbers.
 const JSON_BYTES_PER_BYTE: usize = 4;
 
-/// Longer JSON is read on another thread.
+/// JSON longer than this, in bytes, is decoded on a blocking thread.
 const AT_ONCE_BYTES: usize = 64 << 10;
 
 /// The prefix of HTTP headers that become metadata of the call, without the prefix.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The gateway of one connection.
+/// The JSON gateway of one client connection, which translates JSON requests to gRPC calls.
 #[derive(Clone)]
 pub(crate) struct Gateway(Arc<GatewayState>);
 
 struct GatewayState {
     services: Arc<Services>,
     client: ClientInfo,
-    /// The memory of the client's connection.
+    /// The counter of unsent bytes of the client's connection.
     unsent: Arc<Unsent>,
     stop: CancellationToken,
-    /// Made for the first call.
+    /// The gRPC dispatcher, created at the first call.
     dispatcher: OnceLock<Box<Dispatcher>>,
 }
 
@@ -65,7 +65,7 @@ impl Gateway {
         Gateway(Arc::new(GatewayState { services, client, unsent, stop, dispatcher }))
     }
 
-    /// Makes the call of a request, and returns its response.
+    /// Translates a JSON request to a gRPC call, and returns the response as JSON.
     pub(crate) async fn respond(&self, request: Request) -> Response {
         let Some(method) = routes::find(request.uri().path()) else {
             return refuse(&Status::not_found("Not Found"));
@@ -87,8 +87,7 @@ impl Gateway {
         response.unwrap_or_else(|status| refuse(&status))
     }
 
-    /// Makes a call with one response. An error after the first part of a long one breaks the
-    /// connection off.
+    /// Makes a unary call. An error after the first part of a long response aborts the connection.
     async fn unary(
         &self,
         method: &'static Method,
@@ -151,7 +150,7 @@ impl Gateway {
             Err(status) => return Ok(refuse_stream(&status)),
         };
         // There is no queue: a message is read when the connection can send the next line. An error
-        // is the last line, also after half of one, and the call counts as open until then.
+        // becomes the last line, even after a partial line, and the call counts as open until then.
         let missing = |chunk: &Bytes| if chunk.ends_with(b"\n") { &b""[..] } else { b"\n" };
         let rest = stream::unfold(Some((missing(&first), lines, open)), move |rest| async move {
             let (end, mut lines, open) = rest?;
@@ -163,7 +162,8 @@ impl Gateway {
         Ok(succeed(Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))))
     }
 
-    /// Reads a message once there is memory for it, under a memory limit.
+    /// Reads and decodes a JSON request. Under a memory limit, it also reserves the request's
+    /// memory, and returns the reservation.
     async fn admitted_message(
         &self,
         method: &Method,
@@ -193,28 +193,28 @@ impl Gateway {
         if is_short { decode() } else { run_blocking(decode).await? }
     }
 
-    /// The most elements that all lists of a request may have together.
+    /// The maximum number of elements in all lists of a request together.
     fn elements_max(&self) -> usize {
         txn_size::total_max(self.0.services.member.options.txn_ops_max)
     }
 
-    /// Waits until another call may be open.
+    /// Waits for a permit under the limit on concurrent gateway calls.
     async fn open_call(&self) -> Result<OwnedSemaphorePermit, Status> {
         let turn = Arc::clone(&self.0.services.gateway_calls).acquire_owned().await;
         turn.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
-    /// Cancelled when the server stops.
+    /// Returns the token that is cancelled when the server stops.
     pub(crate) fn stop(&self) -> &CancellationToken {
         &self.0.stop
     }
 
-    /// The longest JSON that a request may have.
+    /// The maximum size of a JSON request, in bytes.
     pub(crate) fn json_bytes_max(&self) -> usize {
         self.0.services.member.message_bytes_max() * JSON_BYTES_PER_BYTE
     }
 
-    /// Counts memory that lasts as long as a stream.
+    /// Returns an empty guard for counting memory that lasts as long as a stream.
     pub(crate) fn kept(&self) -> Kept {
         Kept::new(self.0.unsent.intake.as_ref())
     }

@@ -7,26 +7,26 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Va
 use super::{json, requests, routes};
 use crate::api::methods::{self, Method};
 
-/// The most elements in all lists of a message.
+/// The maximum number of elements in all lists of a message together.
 const ELEMENTS_MAX: usize = 1024;
 /// The depth of nested messages in an example.
 const DEPTH_MAX: usize = 4;
 
-/// A message in both of its forms.
+/// An example request for the fuzzer, as protobuf and as JSON.
 #[derive(Clone, Debug)]
 pub struct Example {
-    /// The path at the gateway.
+    /// The HTTP path at the JSON gateway.
     pub path: String,
-    /// The path of the call.
+    /// The path of the gRPC method.
     pub call: String,
-    /// The message.
+    /// The message as protobuf.
     pub message: Bytes,
     /// The message as JSON.
     pub json: Vec<u8>,
 }
 
-/// An example request for each path, with all fields set. Of fields that exclude each
-/// other, `choice` selects one.
+/// Returns an example request for each gateway path, with all fields set. `choice` selects the
+/// field of each `oneof`.
 pub fn examples(choice: usize) -> Vec<Example> {
     let example = |(path, method): (String, &Method)| {
         let message = Bytes::from(fill(&method.input, choice, DEPTH_MAX).encode_to_vec());

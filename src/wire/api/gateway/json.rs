@@ -37,8 +37,8 @@ pub(crate) fn decode(
     }
 }
 
-/// How many elements the lists of a JSON text have together, at most: an element takes two
-/// bytes as text and hundreds once it is decoded, so they are counted before.
+/// Returns an upper bound on the number of elements in all arrays of a JSON text. They are counted
+/// before decoding, because an element has two bytes as text and hundreds once decoded.
 fn list_elements(json: &[u8]) -> usize {
     let (mut lists, mut elements) = (Vec::new(), 0);
     let (mut is_string, mut is_escaped) = (false, false);
@@ -83,7 +83,7 @@ fn write(kind: &MessageDescriptor, message: Bytes, json: &mut Vec<u8>) -> Result
     written.map_err(|error| broken(&error))
 }
 
-/// Writes an error as a response.
+/// Encodes an error as the JSON body of a response.
 pub(crate) fn error(status: &Status) -> Vec<u8> {
     let error = serde_json::json!({ "code": status.code() as i32, "message": status.message() });
     error.to_string().into_bytes()

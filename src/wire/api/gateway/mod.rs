@@ -6,7 +6,7 @@
 //! (`responses.rs`). So tokens, deadlines, metrics, the memory limit and the stop of the server
 //! apply to its calls too.
 //!
-//! - No code here is for a certain message: all fields come from the descriptors of
+//! - No code here is specific to one message type: all fields come from the descriptors of
 //!   `proto/`.
 //! - No more than one message is buffered, and its size is limited.
 //! - A WebSocket carries the same messages in frames (`websocket.rs`).

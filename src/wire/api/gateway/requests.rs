@@ -29,7 +29,7 @@ pub(crate) async fn read_all(body: Body, bytes_max: usize) -> Result<Bytes, Stat
     Ok(whole.freeze())
 }
 
-/// The error for a body that breaks off, as in etcd.
+/// Returns etcd's error for a body that is malformed or ends early.
 fn read_error(error: &(dyn Error + 'static)) -> Status {
     for error in causes(error) {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
@@ -40,8 +40,8 @@ fn read_error(error: &(dyn Error + 'static)) -> Status {
     Status::cancelled("context canceled")
 }
 
-/// The messages of a body. As with etcd, an object that is not a valid message ends them,
-/// as if the client had closed its stream; the earlier messages still count.
+/// Decodes a body of concatenated JSON objects into protobuf messages. As in etcd, an invalid
+/// object ends the stream, as if the client had closed it; the earlier messages still count.
 pub(crate) fn messages(
     body: Body,
     kind: MessageDescriptor,
@@ -91,7 +91,7 @@ impl Reader {
 #[derive(Default)]
 struct Splitter {
     buffer: BytesMut,
-    /// Bytes of the buffer that were read.
+    /// The number of bytes of the buffer that have been scanned.
     read_bytes: usize,
     /// The number of open braces and brackets.
     depth: usize,

@@ -1,7 +1,7 @@
 //! [`Responses`]: makes a gRPC call, and returns its messages as JSON.
 //!
 //! A long message is converted field by field while it is read, so a list is never in memory as a
-//! whole. Some clients expect a line of a stream in one HTTP chunk, so that is split only if a
+//! whole. Some clients expect each line of a stream in one HTTP chunk, so a line is split only if a
 //! memory limit leaves no room for it (`memory/lines.rs`).
 
 use std::convert::Infallible;
@@ -29,23 +29,24 @@ use crate::api::memory::lines;
 use crate::api::memory::pool::{Counted, Pool};
 use crate::api::methods::Method;
 
-/// Messages up to this length are converted at once. Base64 of so many bytes has no padding.
+/// Messages up to this size, in bytes, are converted in one step. It is a multiple of three, so its
+/// Base64 has no padding.
 const STEP_BYTES: usize = 12 << 10;
-/// A part of a long response, without a memory limit.
+/// The size of each part of a long JSON response, in bytes, without a memory limit.
 const PART_BYTES: usize = 128 << 10;
 
-/// The responses of an open call.
+/// Reads the response messages of an open gRPC call, and converts them to JSON.
 pub(super) struct Responses {
     pool: Option<Arc<Pool>>,
     method: &'static Method,
     body: Body,
     counter: ByteCounter,
     unread: Bytes,
-    /// The bytes that were read.
+    /// The number of response bytes read so far.
     position: usize,
-    /// The long messages that have begun, the outermost first.
+    /// The stack of long messages that are being converted, the outermost first.
     open: Vec<OpenMessage>,
-    /// The end of the value that is being written as Base64.
+    /// The `position` at which the value that is being written as Base64 ends.
     value_end: usize,
 }
 
@@ -55,7 +56,7 @@ struct OpenMessage {
     last: Option<FieldDescriptor>,
 }
 
-/// A line, and its part of the memory limit.
+/// A JSON line of a stream, with its reservation in the memory pool.
 struct Line {
     json: Vec<u8>,
     _memory: Option<Counted>,
@@ -68,7 +69,7 @@ impl AsRef<[u8]> for Line {
 }
 
 impl Responses {
-    /// Makes the call.
+    /// Starts a gRPC call with these request messages.
     pub(super) async fn open(
         (member, dispatcher): (&Member, &Dispatcher),
         method: &'static Method,
@@ -97,7 +98,7 @@ impl Responses {
         })
     }
 
-    /// Tells whether a message has begun and not ended.
+    /// Whether a long message is only partly converted.
     pub(super) fn has_rest(&self) -> bool {
         !self.open.is_empty()
     }
@@ -116,7 +117,8 @@ impl Responses {
         Ok(json.into())
     }
 
-    /// Returns the next line of a stream, or the next part of one.
+    /// Returns the next JSON line of a stream, or the next part of a line; `None` when the stream
+    /// has ended.
     pub(super) async fn next_line(&mut self) -> Result<Option<Bytes>, Status> {
         let (mut json, mut memory, kind) = (Vec::new(), None, &self.method.output);
         if !self.has_rest() {
@@ -147,10 +149,10 @@ impl Responses {
         Ok(self.try_read(PREFIX_BYTES).await?.map(|prefix| (&prefix[1..]).get_u32() as usize))
     }
 
-    /// Converts the open message, until the JSON has about so many bytes.
+    /// Converts the current long message, until it ends or `json` has about `bytes` bytes.
     async fn convert(&mut self, json: &mut Vec<u8>, bytes: usize) -> Result<(), Status> {
         while self.has_rest() && json.len() < bytes {
-            // Other connections need the thread.
+            // Yield, because other connections need the thread.
             consume_budget().await;
             self.step(json).await?;
         }
@@ -204,7 +206,7 @@ impl Responses {
                 self.value_end = self.position + len;
             }
             _ => {
-                // The value of `{"name":value}`.
+                // Encode the field alone, and cut the value out of `{"name":value}`.
                 let alone = json::encode(&kind, encoded.into())?;
                 json.extend(alone.get(field.name().len() + 4..alone.len() - 1).ok_or_else(broken)?);
             }
@@ -224,7 +226,7 @@ impl Responses {
         self.try_read(len).await?.ok_or_else(broken)
     }
 
-    /// Reads so many bytes; `None` at the end of a call that has succeeded.
+    /// Reads `len` bytes of the response; `None` at the end of a call that has succeeded.
     async fn try_read(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
         self.position += len;
         if len <= self.unread.len() {
@@ -250,7 +252,7 @@ impl Responses {
     }
 }
 
-/// Returns the error that headers or trailers have.
+/// Fails with the gRPC status in headers or trailers, if that status is an error.
 fn check(headers: &HeaderMap) -> Result<(), Status> {
     Status::from_header_map(headers).filter(|it| it.code() != Code::Ok).map_or(Ok(()), Err)
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use crate::api::methods::{self, Method};
 
-/// All paths without their prefix, and the methods that they call. `RangeStream` has none.
+/// Maps each gateway path, without its `/v3/` prefix, to a gRPC method. `RangeStream` has no path.
 const TABLE: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),

@@ -24,16 +24,17 @@ use tonic::Status;
 use super::call::Gateway;
 use kat_core::replica::{Flow, Meter};
 
-/// The name of the protocol that is followed by a token.
+/// The WebSocket subprotocol that precedes an auth token in `Sec-WebSocket-Protocol`.
 const BEARER: &str = "Bearer";
 
 /// The cookie that holds a token.
 const TOKEN_COOKIE: &str = "token=";
 
-/// Messages of the client that are buffered; then the client waits.
+/// The maximum number of buffered client messages; beyond it, the client has to wait.
 const WAITING_MAX: usize = 8;
 
-/// A line that fits into the buffers of any connection, such as the refusal of one watcher.
+/// Lines up to this size, in bytes, fit into any connection's buffers and need no reservation. The
+/// refusal of one watcher is such a line.
 const SHORT_LINE_BYTES: usize = 4 << 10;
 
 /// Whether a request asks for a WebSocket.
@@ -62,7 +63,7 @@ pub(crate) async fn open(gateway: Gateway, request: Request) -> Response {
     upgrade.protocols([BEARER]).on_upgrade(run)
 }
 
-/// The headers of the call: only the token.
+/// Returns the headers for the gRPC call: only `Authorization`, from the cookie or the subprotocol.
 fn headers(parts: &Parts) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let text = |name: &HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
