@@ -26,12 +26,12 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::auth_server::Auth;
 use kat_proto::kat::log;
 
-/// The longest password that bcrypt hashes. It compares only so many bytes of longer ones.
+/// The maximum password length for bcrypt, in bytes. bcrypt ignores the rest of a longer password.
 pub const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The query that makes the raft leader raise the storage format, if all members know a newer one.
 pub const FORMAT_QUERY: &str = "format";
-/// The timeout of that query.
+/// The timeout of `FORMAT_QUERY`.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The length of the random prefix of a token.
@@ -44,7 +44,7 @@ pub(crate) struct AuthService {
     known: Arc<KnownPasswords>,
 }
 
-/// The connection of a request.
+/// Returns the number of the connection on which a request arrived.
 fn connection<T>(request: &Request<T>) -> ConnectionNumber {
     request.extensions().get().copied().unwrap_or_default()
 }
@@ -57,7 +57,7 @@ impl AuthService {
         AuthService { member, turns: PasswordQueue::new(), known: Arc::new(KnownPasswords::new()) }
     }
 
-    /// Proposes a change of the accounts; returns the header of the response.
+    /// Proposes a change of users, roles or the auth state; returns the header of the response.
     async fn change(
         &self,
         credentials: &Credentials,
@@ -75,8 +75,9 @@ impl AuthService {
         }
     }
 
-    /// Asks the leader to raise the storage format now, if the result of a grant depends on it. By
-    /// itself the leader takes seconds after a bootstrap, an upgrade or a migration.
+    /// Asks the leader to raise the storage format now, if the result of a permission grant depends
+    /// on the format. Unasked, the leader raises it only seconds after a bootstrap, an upgrade or a
+    /// migration.
     async fn prepare_grant(&self, grant: &pb::AuthRoleGrantPermissionRequest) {
         let Member { replica, peers, .. } = &*self.member;
         let reader = replica.reader();
@@ -90,9 +91,9 @@ impl AuthService {
         }
     }
 
-    /// Hashes the new password of a user, if the caller may set it. The permission is
-    /// checked again when the change is applied. The same password keeps its hash, so that the
-    /// user's watches go on.
+    /// Hashes the new password of a user, if the caller may set it. The permission is checked again
+    /// when the change is applied. An unchanged password keeps its hash, so that the user's watches
+    /// continue.
     async fn hash(
         &self,
         credentials: &Credentials,
@@ -131,7 +132,7 @@ impl AuthService {
         }
         let (known, user) = (Arc::clone(&self.known), name.to_owned());
         let compare = move || {
-            // Another login may have compared it in the meantime.
+            // Another login may have verified this password in the meantime.
             if known.holds(&user, fingerprint) {
                 return true;
             }
@@ -146,9 +147,9 @@ impl AuthService {
         self.turns.work(name, connection, compare).await
     }
 
-    /// Issues a token for a user whose password was right at `auth_revision`. `password` is
-    /// the mark of its hash (`jwt::mark`). Returns `None` if the accounts have changed
-    /// since.
+    /// Issues a token for a user whose password was correct at `auth_revision`. `password` is the
+    /// fingerprint of the password's hash (`jwt::mark`). Returns `None` if users or roles have
+    /// changed since.
     async fn log_in(
         &self,
         name: &str,
@@ -182,8 +183,8 @@ impl AuthService {
     }
 }
 
-/// The part of a password that bcrypt compares. The rest is freed before the caller waits for
-/// its turn.
+/// Truncates a password to the bytes that bcrypt compares, so that the rest is freed before the
+/// caller waits in the password queue.
 fn compared(password: String) -> Vec<u8> {
     let mut compared = password.into_bytes();
     compared.truncate(PASSWORD_BYTES_MAX);
@@ -205,7 +206,8 @@ fn random_prefix() -> String {
     letters.collect()
 }
 
-/// Implements the service. Calls that only propose their request are given as a list.
+/// Implements `Auth` from a block of methods, and a list of the calls that only propose their
+/// request.
 macro_rules! serve {
     ({ $($served:item)* } $($call:ident($request:ident) -> $response:ident = $change:ident;)*) => {
         #[tonic::async_trait]

@@ -1,8 +1,8 @@
 //! The service `Cluster`: lists, adds, removes, updates and promotes members.
 //!
-//! As in etcd, a change has no timeout of its own: it waits for as long as its client does.
-//! The store decides whether it is refused when the change is applied, after all earlier
-//! ones. The quorum and the permissions are checked on arrival, and again when it is proposed.
+//! As in etcd, a membership change has no timeout of its own: it waits for as long as its client
+//! does. The store accepts or refuses a change when it applies it, after all earlier changes. The
+//! quorum and the permissions are checked on arrival, and again when the change is proposed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -21,14 +21,14 @@ use kat_proto::etcdserverpb::cluster_server::Cluster;
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
 
-/// How long a connection to a member must have lasted to count; etcd's number.
+/// How long a peer connection must have lasted to count in the quorum check; etcd's value.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// The part of the raft leader's log that a learner needs to be promoted: nine tenths.
+/// The fraction of the leader's log, in tenths, that a learner needs for its promotion.
 const READY_TENTHS: u64 = 9;
 
-/// The wait for a learner that is not ready. It may serve before the leader has connected to it or
-/// has its acknowledgements, and scripts promote it at once.
+/// How long a promotion waits for a learner that is not ready. A learner may serve clients before
+/// the leader has connected to it or has its acknowledgements, and scripts promote it at once.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The service `Cluster`.
@@ -54,7 +54,7 @@ impl ClusterService {
         let Member { replica, peers, .. } = &*self.member;
         loop {
             check_quorum(&self.member, &replica.reader().members(), &request)?;
-            // A member that lags may still take the caller for an administrator.
+            // A member that lags may still consider the caller an administrator.
             if let Err(why) = replica.linearize().await {
                 if why == Unavailable::Stopped {
                     return Err(why.into());
@@ -85,7 +85,8 @@ impl ClusterService {
         Some(self.member.header(0))
     }
 
-    /// Promotes a learner. Only the raft leader knows how much of the log it has.
+    /// Promotes a learner, and returns the new member list. The call runs on the raft leader, which
+    /// alone knows the learner's progress.
     pub(crate) async fn promote(
         &self,
         credentials: &Credentials,
@@ -186,7 +187,7 @@ impl Cluster for ClusterService {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         self.member.may_administer(&credentials).await?;
         if let Err(invalid) = validate::peer_urls(&peer_ur_ls) {
-            // etcd looks for the member alone, and says so if there is none.
+            // etcd checks only that the member exists, so a missing member takes precedence.
             let is_listed = self.member.reader().members().iter().any(|member| member.id == id);
             return Err(if is_listed { invalid.into() } else { status::MEMBER_NOT_FOUND.into() });
         }
@@ -206,7 +207,7 @@ impl Cluster for ClusterService {
             self.member.replica.linearize().await?;
         }
         let mut members = self.member.reader().members();
-        // kat's own commands show the members as they are.
+        // kat's own commands get the unfiltered client URLs.
         let is_plain = request.extensions().get::<Plaintext>().is_some()
             && !request.metadata().contains_key("kat-command");
         if let Some(own) = self.member.plaintext_url.get().filter(|_| is_plain) {
@@ -229,8 +230,8 @@ impl Cluster for ClusterService {
     }
 }
 
-/// Refuses a change of these members that could lose quorum, unless the operator has switched this
-/// check off.
+/// Refuses a membership change that could lose the quorum, unless the operator has disabled the
+/// strict reconfiguration check.
 fn check_quorum(
     member: &Member,
     members: &[pb::Member],
@@ -257,8 +258,8 @@ fn check_quorum(
     }
 }
 
-/// The label `Reason` of a failed promotion. As in etcd, it is the text of the log, which
-/// differs from the client's error.
+/// Returns the metric label `Reason` of a failed promotion. As in etcd, it is the logged error
+/// text, which differs from the client's error.
 fn reason(why: &Status) -> &str {
     let is = |refusal: Refusal| why.message() == refusal.text();
     if is(status::MEMBER_NOT_FOUND) {

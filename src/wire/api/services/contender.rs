@@ -27,24 +27,25 @@ use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::mvccpb::KeyValue;
 
-/// The attempts of a clean-up. After those, the key stays until its lease ends.
+/// The maximum attempts to delete a failed call's key. After that, the key stays until its lease
+/// ends.
 const CLEAN_UPS_MAX: usize = 20;
-/// The pause after an attempt that has failed.
+/// The delay after a failed attempt to delete the key.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// An open call. Dropping it before it has won starts its clean-up.
+/// An open `Lock` or `Campaign` call. If it is dropped before it has won, a task cleans up its key.
 pub(super) struct Contender {
     /// `None` after the call has won.
     state: Option<State>,
 }
 
-/// The result of a call whose key is first in the queue.
+/// The result of a `Lock` or `Campaign` call whose key has become first in the queue.
 pub(super) struct Victory {
     /// The key, without its value.
     pub(super) kv: KeyValue,
     /// The header of the call's last write.
     pub(super) written: Option<pb::ResponseHeader>,
-    /// The header of the response that showed the key first.
+    /// The header of the response that confirmed the key as first in the queue.
     pub(super) confirmed: Option<pb::ResponseHeader>,
 }
 
@@ -64,8 +65,8 @@ struct State {
 }
 
 impl Contender {
-    /// Waits until the key of a lease is first in a queue. Returns `None` if the lease has ended
-    /// during the wait. Without a value, an existing key keeps its own.
+    /// Queues the key of a lease, and waits until the key is first. Returns `None` if the lease has
+    /// ended during the wait. If `value` is `None`, an existing key keeps its value.
     pub(super) async fn contend(
         queue: Queue,
         lease: i64,

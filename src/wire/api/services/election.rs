@@ -28,7 +28,7 @@ pub(crate) struct ElectionService {
 }
 
 impl ElectionService {
-    /// A service that keeps its elections in these keys.
+    /// Creates the service, which stores its elections through the KV service `keys`.
     pub(crate) fn new(member: Arc<Member>, keys: Arc<KvService>) -> ElectionService {
         let call = member.metrics.calls.get("/v3electionpb.Election/Observe");
         ElectionService { member, keys, call }
@@ -134,7 +134,7 @@ struct Observer {
 enum LeaderState {
     /// The leader must be found.
     Unknown,
-    /// There is a leader: the watched changes of its key, and those not sent yet.
+    /// The leader is known. The fields are the watch on its key, and the events not sent yet.
     Known(Box<Changes>, std::vec::IntoIter<Event>),
 }
 

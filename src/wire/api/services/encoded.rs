@@ -8,13 +8,13 @@ use futures::stream::{self, BoxStream};
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// Encoded messages, which may be split anywhere.
+/// A stream of encoded gRPC messages, in chunks that may split a message anywhere.
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 
-/// The stream that tonic gets from a service that encodes its messages itself.
+/// The empty placeholder stream that tonic gets from a service that encodes its messages itself.
 pub(crate) type Encoded<T> = stream::Empty<Result<T, Status>>;
 
-/// Those messages, in the extensions of the response.
+/// A service's self-encoded messages, carried in the extensions of its response.
 #[derive(Clone)]
 struct OwnChunks(Arc<Mutex<Option<Chunks>>>);
 
@@ -30,7 +30,7 @@ pub(crate) fn is_compressed<T>(request: &tonic::Request<T>) -> bool {
     request.metadata().contains_key("grpc-accept-encoding")
 }
 
-/// Takes the messages out of such a response.
+/// Removes a service's self-encoded messages from the extensions of its response, if it has any.
 pub(crate) fn take(extensions: &mut http::Extensions) -> Option<Chunks> {
     extensions.remove().and_then(|OwnChunks(chunks)| chunks.lock().take())
 }

@@ -21,7 +21,8 @@ use kat_core::replica::Outgoing;
 use kat_core::store::EventRows;
 use kat_proto::mvccpb::{Event, KeyValue};
 
-/// Returns the bytes of a stream. The next response is asked for once the last is handed on.
+/// Encodes watch responses as a stream of chunks. A response is polled only after the previous one
+/// has been passed on.
 pub(crate) fn encode(
     responses: impl Stream<Item = Result<Outgoing, Status>> + Send + 'static,
     member: Arc<Member>,
@@ -65,8 +66,9 @@ pub(crate) fn encode(
     chunks.boxed()
 }
 
-/// gRPC lets a sender leave any message uncompressed. A large one is, under a memory limit: its
-/// length comes first, so it would have to be in memory.
+/// Encodes a large or compressed watch response. Under a memory limit a large one stays
+/// uncompressed, as gRPC allows: its compressed length comes first, so it would have to be in
+/// memory as a whole.
 fn encode_large(
     Outgoing { mut response, rows }: Outgoing,
     member: &Arc<Member>,
@@ -85,16 +87,17 @@ fn encode_large(
     };
     let (bytes, longest, member) = (rows.bytes(), rows.longest(), Arc::clone(member));
     let listing = Listing { rows, read: EventRows::read, bytes, longest, member, unsent: None };
-    // Clients watch again after this code, or after a message that breaks off, and then learn of
-    // the compaction.
+    // After `Unavailable` or a truncated message, clients watch again, and then learn of the
+    // compaction.
     let rest = listing.chunks().map_err(|lost| Status::unavailable(lost.message()));
     Ok(stream::iter([Ok(buffer.freeze())]).chain(rest).boxed())
 }
 
-/// The chunks of events that are in memory.
+/// An iterator that encodes in-memory watch events into chunks.
 struct Events {
     events: std::vec::IntoIter<Event>,
-    /// Encoded bytes and long values, and the encoded bytes after them.
+    /// Encoded bytes and long values that are ready to send; `buffer` has the bytes that follow
+    /// them.
     parts: VecDeque<Bytes>,
     buffer: BytesMut,
     /// Whether the connection gets copies, so that it holds no value once the response has ended.
@@ -122,7 +125,7 @@ impl Iterator for Events {
     }
 }
 
-// The numbers are those of the fields of `WatchResponse`, `Event` and `KeyValue`.
+// The literal numbers are protobuf field numbers of `WatchResponse`, `Event` and `KeyValue`.
 impl Events {
     fn add(&mut self, event: Event) {
         self.begin_field(11, event.encoded_len());

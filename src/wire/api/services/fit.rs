@@ -14,19 +14,21 @@ use kat_core::budget;
 use kat_core::store::Cost;
 use kat_proto::units::size;
 
-/// How long a large request waits for other calls to free their memory, and how often it looks.
+/// How long a large request waits for other calls to free their memory.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 impl Member {
-    /// Returns the most bytes that one request may take, if a request of so many exceeds them.
+    /// Returns the current memory limit for one request, in bytes, if `bytes` exceeds it. Returns
+    /// `None` if the request fits.
     pub(crate) fn lacks_room_for(&self, bytes: usize) -> Option<usize> {
         let pool = self.pool.as_ref().filter(|pool| bytes > pool.least())?;
         let index_bytes = usize::try_from(self.reader().index_bytes()).unwrap_or(usize::MAX);
         Some(pool.large_max(index_bytes)).filter(|room| *room < bytes)
     }
 
-    /// Waits for a share of the budget, unless so many bytes need none.
+    /// Waits until `bytes` bytes of the response budget are reserved. Returns `None` for a small
+    /// size, which needs no reservation, and fails if the request cannot fit.
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
@@ -59,7 +61,7 @@ impl Member {
     }
 }
 
-/// The error for a request that does not fit.
+/// Returns the error for a request that needs more than `room` bytes of memory.
 fn refusal(room: usize) -> Status {
     count_refusal();
     let (room, limit) = (size(room as u64), size(budget::limit().unwrap_or(0)));
@@ -69,8 +71,8 @@ fn refusal(room: usize) -> Status {
     ))
 }
 
-/// The error for a write whose rows do not fit. The advice leaves a margin, because the room
-/// changes with the load.
+/// Returns the error for a write whose rows need more than `room` bytes. The suggested key count
+/// leaves a margin, because the available memory changes with the load.
 pub(crate) fn write_refusal(cost: Cost, room: usize) -> Status {
     count_refusal();
     let keys = (room - room / 8) / cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);

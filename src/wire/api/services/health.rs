@@ -16,7 +16,7 @@ use kat_proto::health as pb;
 use kat_proto::health::health_check_response::ServingStatus;
 use kat_proto::health::health_server::Health;
 
-/// How often a watch checks the member.
+/// How often a health `Watch` stream checks the member's state.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The service `Health`.

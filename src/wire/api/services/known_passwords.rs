@@ -1,11 +1,11 @@
-//! [`KnownPasswords`]: remembers right passwords, so that a repeated login needs no slow
+//! [`KnownPasswords`]: caches verified passwords, so that a repeated login needs no slow bcrypt
 //! comparison.
 //!
-//! Clients log in with the same password again and again: after a restart all at once,
-//! after each change of the accounts, and whenever a token expires. Only the first login
-//! needs the slow comparison, which clients with wrong passwords may keep busy. A keyed
-//! hash of the password is kept; its key is random and stays in this process. It covers the
-//! stored hash too, so a password is forgotten as soon as it is changed.
+//! Clients log in with the same password repeatedly: all at once after a restart, after each change
+//! of users or roles, and whenever a token expires. Only the first login needs the slow comparison,
+//! which clients with wrong passwords may keep busy. The cache keeps a keyed hash of the password,
+//! whose key is random and stays in this process. That hash covers the stored hash too, so a cached
+//! password is invalid as soon as the password is changed.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,21 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use parking_lot::Mutex;
 use sha2::Sha256;
 
-/// Users whose passwords are remembered; beyond that, all are forgotten.
+/// The maximum number of users in the password cache. At this number the cache is cleared.
 const USERS_MAX: usize = 10_000;
 
 /// The keyed hash of a password and its stored hash.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fingerprint([u8; 32]);
 
-/// The remembered passwords, by user.
+/// A cache of verified passwords, as one keyed hash per user.
 pub(crate) struct KnownPasswords {
     key: [u8; 32],
     users: Mutex<BTreeMap<String, Fingerprint>>,
 }
 
 impl KnownPasswords {
-    /// No passwords yet.
+    /// Creates an empty cache with a random HMAC key.
     pub(crate) fn new() -> KnownPasswords {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the system has random numbers");
@@ -43,12 +43,12 @@ impl KnownPasswords {
         Fingerprint(mac.finalize().into_bytes().into())
     }
 
-    /// Whether a user's password was right before.
+    /// Whether this password fingerprint has already been verified for the user.
     pub(crate) fn holds(&self, user: &str, fingerprint: Fingerprint) -> bool {
         self.users.lock().get(user) == Some(&fingerprint)
     }
 
-    /// Remembers a password that was right.
+    /// Caches the fingerprint of a verified password.
     pub(crate) fn remember(&self, user: String, fingerprint: Fingerprint) {
         let mut users = self.users.lock();
         if users.len() >= USERS_MAX {

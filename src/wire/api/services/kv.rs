@@ -1,9 +1,9 @@
 //! The service `KV`: reads and writes keys.
 //!
-//! A write is checked, compared with the quota, and proposed to raft. A read waits until
-//! this member has applied all that was committed before, unless it is serializable. Then
-//! it reads the store: small reads on the thread of the connection, long ones on a thread
-//! of their own, as are those that may wait for the disk.
+//! A write is validated, checked against the quota, and proposed to raft. A read waits until this
+//! member has applied all that was committed before, unless it is serializable. Then it reads the
+//! store. Short reads run on the connection's thread; long reads, and reads that may wait for the
+//! disk, run on a separate thread.
 //!
 //! Each method has one function here, for the calls that are served directly (`grpc/direct.rs`), by
 //! tonic (`kv_tonic.rs`), and for locks and elections.
@@ -31,10 +31,11 @@ pub(crate) struct KvService {
     pub(super) member: Arc<Member>,
 }
 
-/// The response to a range. With rows it has no keys: they are read while it is sent.
+/// A range response, and optionally the rows that are read from the store while it is sent. If
+/// there are rows, the response itself has no keys.
 pub(crate) type Listed = (pb::RangeResponse, Option<Box<RangeRows>>);
 
-/// Whether reading at once is faster than using another thread.
+/// Whether a read is so cheap that running it inline is faster than using another thread.
 fn is_short(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bool {
     looks < 1024 && reads.max(held) <= 64 && read_bytes.max(held_bytes) < 256 << 10
 }
@@ -45,7 +46,8 @@ impl KvService {
         KvService { member }
     }
 
-    /// Range. Only a call with [`Encoding::Pieces`] gets rows.
+    /// Serves a Range request. Only a call with [`Encoding::Pieces`] can get its keys as streamed
+    /// rows.
     pub(crate) async fn range(
         &self,
         call: &mut KvCall<'_>,
@@ -61,7 +63,8 @@ impl KvService {
         let mut caller =
             self.begin_read(call, Operation::Range(&request), !request.serializable).await?;
         member.replica.counters().ranges.inc();
-        // An estimate would slow all gets. So a large value is freed, and read again with a share.
+        // Estimating the size first would slow all gets. So a large value is dropped, and read
+        // again with a memory reservation.
         let is_small = |response: &pb::RangeResponse| {
             response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_bytes_min())
         };
@@ -86,7 +89,7 @@ impl KvService {
         let (reader, operation) = (self.member.reader(), Operation::Range(&request));
         let estimate = reader.estimate(operation);
         let is_long = !is_short(estimate.cost) || estimate.cost.held_bytes >= large_bytes_min();
-        // Without a memory limit, one value is faster in one piece.
+        // Without a memory limit, a single value is sent faster as a whole.
         let is_list = !request.range_end.is_empty() || self.member.pool.is_some();
         if is_long && is_list && call.encoding == Encoding::Pieces && reader.has_listing(&request) {
             call.hold_chunks().await?;
@@ -98,7 +101,7 @@ impl KvService {
         Ok((self.read(call, estimate, move |reader| reader.range(&request)).await??, None))
     }
 
-    /// Put.
+    /// Serves a Put request.
     pub(crate) async fn put(
         &self,
         call: &mut KvCall<'_>,
@@ -119,7 +122,7 @@ impl KvService {
         Ok(reply)
     }
 
-    /// DeleteRange.
+    /// Serves a DeleteRange request.
     pub(crate) async fn delete_range(
         &self,
         call: &mut KvCall<'_>,
@@ -136,7 +139,7 @@ impl KvService {
         Ok(reply)
     }
 
-    /// Txn.
+    /// Serves a Txn request. A read-only txn normally bypasses the raft log.
     pub(crate) async fn txn(
         &self,
         call: &mut KvCall<'_>,
@@ -176,8 +179,8 @@ impl KvService {
         Ok(reply)
     }
 
-    /// Whether a txn can be served without the log. One with nested txns goes through the
-    /// log while the alarm `CORRUPT` is on, because it is refused there.
+    /// Whether a txn can be served without the raft log. A read-only txn with nested txns goes
+    /// through the log while the alarm `CORRUPT` is on, so that it is refused there.
     fn needs_no_log(&self, estimate: Estimate) -> bool {
         let is_corrupt = || {
             let alarms = self.member.reader().alarms();
@@ -206,7 +209,8 @@ impl KvService {
         Ok(response)
     }
 
-    /// Waits until a read may begin, and checks the permissions of its caller.
+    /// Waits for the ReadIndex if the read is linearizable, and for the client to read earlier
+    /// responses. Then checks the caller's permissions.
     pub(super) async fn begin_read(
         &self,
         call: &mut KvCall<'_>,
@@ -220,7 +224,8 @@ impl KvService {
         self.member.permit(call.credentials, operation).await
     }
 
-    /// The permissions may change while a read waits for its share.
+    /// Reserves the memory of a read, and checks the permissions again, which may change during the
+    /// wait.
     async fn reserve_to_read(
         &self,
         call: &mut KvCall<'_>,

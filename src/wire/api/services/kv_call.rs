@@ -17,33 +17,36 @@ use crate::api::services::long_read::long_read;
 use crate::api::status;
 use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
 
-/// How many rows a txn that goes through the log may look at, besides each key once. All
-/// writes wait while it is applied.
+/// The maximum rows that a writing txn may visit, beyond the number of keys in the store. All other
+/// writes wait while the txn is applied.
 const TXN_LOOKS_MAX: usize = 4 << 20;
-/// How many bytes it may find: no gRPC message is larger.
+/// The maximum bytes that a writing txn may return: no gRPC message is larger.
 const TXN_FOUND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// A call, whichever way it has arrived.
+/// The context of one KV call, whether it arrived directly, through tonic, or from a lock or
+/// election.
 pub(crate) struct KvCall<'a> {
     pub(crate) credentials: &'a Credentials,
-    /// How its response is encoded.
+    /// The way the response is encoded, which decides how much memory the call reserves.
     pub(crate) encoding: Encoding,
-    /// Whether it reserves memory.
+    /// Whether the call reserves memory for its response.
     pub(crate) has_budget: bool,
-    /// The unsent bytes of its connection.
+    /// The counter of unsent bytes of the call's connection.
     pub(crate) unsent: Option<&'a Unsent>,
-    /// Gets the operation and the keys, for the load.
+    /// A callback that receives the call's operation and keys, for the load statistics.
     pub(crate) describe: Option<&'a mut (dyn FnMut(Subject) + Send)>,
-    /// The memory of a large response or write, and that of a small one under a memory limit.
+    /// The memory reserved for a large response or write. Under a memory limit, `held` counts a
+    /// small one.
     pub(crate) share: Option<Share>,
     pub(crate) held: Option<Reserved>,
 }
 
-/// The memory of a response without a share, and the turn of a list.
+/// The memory of a response without a share of the budget and, for a streamed range, its permit
+/// under the connection's limit on such ranges.
 pub(crate) type Reserved = (Held, Option<OwnedSemaphorePermit>);
 
 impl<'a> KvCall<'a> {
-    /// A call of this caller.
+    /// Creates the context of a call with these credentials, with no memory reserved yet.
     pub(crate) fn new(credentials: &'a Credentials, encoding: Encoding) -> KvCall<'a> {
         let (unsent, describe, share, held) = Default::default();
         KvCall { credentials, encoding, has_budget: true, unsent, describe, share, held }
@@ -62,7 +65,8 @@ impl<'a> KvCall<'a> {
         }
     }
 
-    /// Counts a small response from now on, under a memory limit: many may be made at once.
+    /// Counts the memory of a small response under a memory limit, because many may be built at
+    /// once.
     async fn hold(&mut self, member: &Member, bytes: usize) -> Result<(), Status> {
         match self.unsent.and_then(|it| it.intake.as_ref()).filter(|_| bytes > 2 << 10) {
             Some(intake) if intake.is_busy() => {
@@ -74,7 +78,8 @@ impl<'a> KvCall<'a> {
         Ok(())
     }
 
-    /// Waits for the turn of a list on its connection, and counts the chunks that it leaves there.
+    /// Under a memory limit, waits until the connection may stream another range, and counts the
+    /// chunks that the connection will buffer for it.
     pub(super) async fn hold_chunks(&mut self) -> Result<(), Status> {
         if let Some(intake) = self.unsent.and_then(|it| it.intake.as_ref()) {
             let turn = Arc::clone(&intake.lists).acquire_owned().await.ok();
@@ -104,8 +109,8 @@ impl<'a> KvCall<'a> {
         operation: Operation<'_>,
         mut estimate: Estimate,
     ) -> Result<(), Status> {
-        // A caller without the permission learns no size, and delays no other call. This member may
-        // not have the newest permissions yet.
+        // Check permissions first, so that an unauthorized caller learns no size and delays no
+        // other call. This member may not have the newest permissions yet.
         if member.permit(self.credentials, operation).await.is_err() {
             member.replica.linearize().await?;
             member.permit(self.credentials, operation).await?;
@@ -130,7 +135,7 @@ impl<'a> KvCall<'a> {
     }
 
     fn bytes(&self, member: &Member, cost: Cost) -> usize {
-        // The window of the admission bounds the memory of smaller writes.
+        // The window of in-flight proposals already bounds the memory of smaller writes.
         let counts = member.pool.is_some() && cost.applier_bytes >= 4 * large_bytes_min();
         let applier_bytes = if counts { cost.applier_bytes } else { 0 };
         if self.has_budget { self.encoding.bytes(cost).saturating_add(applier_bytes) } else { 0 }
@@ -143,7 +148,8 @@ fn delays_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> 
 }
 
 impl Member {
-    /// Checks that the caller may see all that the response to a request can have.
+    /// Checks that the caller may read everything that the operation's response can contain, and
+    /// returns the caller.
     pub(super) async fn permit(
         &self,
         credentials: &Credentials,

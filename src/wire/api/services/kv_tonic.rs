@@ -81,7 +81,8 @@ impl Kv for KvService {
         let (call, member) =
             (&mut KvCall::new(&credentials, Encoding::Compressed), Arc::clone(&self.member));
         if request.sort_target() != SortTarget::Key {
-            // A sort has the whole result in memory, so it is one message with a range's budget.
+            // A sort holds the whole result in memory, so it is sent as one message and reserves
+            // memory like a Range.
             call.unsent = unsent.as_deref();
             let (whole, _) = KvService::range(self, call, request).await?;
             let encode = move |_: &Reader| encode_piece(&member, whole, is_compressed);
@@ -128,8 +129,9 @@ struct StreamCall {
 }
 
 impl StreamCall {
-    /// Makes the next message once its connection has room for it. Under a memory limit it also
-    /// needs a share: any number of connections may have room.
+    /// Builds the next message once the connection has room for it; `None` at the end. Under a
+    /// memory limit the message also needs a share of the budget: any number of connections may
+    /// have room.
     async fn next(
         self: Arc<Self>,
         mut pieces: RangeStream,

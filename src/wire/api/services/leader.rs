@@ -1,7 +1,7 @@
-//! Calls that only the raft leader can answer. Other members pass them on to it.
+//! Calls that only the raft leader can answer. Other members forward them to the leader.
 //!
-//! As in etcd, a member passes a call on again until the raft leader answers or the request
-//! timeout is over: the leader may change meanwhile, or its connection may break.
+//! As in etcd, a member retries a forwarded call until the raft leader answers or the request
+//! timeout expires: the leader may change meanwhile, or its connection may break.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use kat_core::store::Denied;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
-/// The pause before a call is passed on again; etcd's number.
+/// The delay before a forwarded call is retried; etcd's value.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Renews a lease, and returns its TTL; 0 if there is no such lease. With a user, the leader
-/// first checks its permissions.
+/// Renews a lease on the raft leader, and returns its TTL in seconds; 0 if there is no such lease.
+/// If `user` is given, the leader first checks that user's permissions.
 pub(crate) async fn keep_alive(
     member: &Member,
     id: LeaseId,
@@ -47,7 +47,8 @@ pub(crate) async fn keep_alive(
     ask(member, here, there).await
 }
 
-/// What is left of a lease; `None` if there is no such lease. The response has no keys.
+/// Returns the remaining TTL of a lease from the raft leader; `None` if there is no such lease. The
+/// response has no keys.
 pub(crate) async fn time_to_live(
     member: &Member,
     id: LeaseId,
@@ -69,8 +70,8 @@ pub(crate) async fn time_to_live(
     ask(member, here, there).await
 }
 
-/// The outcome of a call to the own replica; `None` if it did not lead all the time. Another
-/// member may lead now, or this one again.
+/// Maps the outcome of a call to the local replica to `None` if the replica was not the leader
+/// throughout. Another member may lead now, or this one again.
 fn unless_follower<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> {
     match outcome {
         Err(Failure::Unavailable(Unavailable::NoLeader | Unavailable::LeaderChanged)) => Ok(None),
@@ -78,14 +79,14 @@ fn unless_follower<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> 
     }
 }
 
-/// Waits for the answer of a raft leader until another member leads: a host that has frozen
-/// does not even refuse the call. The caller may then repeat it elsewhere.
+/// Awaits a call to `leader`, and fails with `Unavailable` once another member leads: a frozen host
+/// does not even refuse the call. The caller may then retry on the new leader.
 async fn while_leading<T>(
     member: &Member,
     leader: MemberId,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    // One to the leader, and one in which it confirms that it leads.
+    // Two round trips: one to the leader, and one in which the leader confirms its leadership.
     (0..2).for_each(|_| Meter::add_round_trip());
     tokio::select! {
         answer = call => answer,
@@ -95,8 +96,8 @@ async fn while_leading<T>(
     }
 }
 
-/// Makes a call on the raft leader. `here` returns `None` if this member does not lead, and
-/// `there` is repeated while its error is `Unavailable`.
+/// Runs a call on the raft leader. `here` runs it locally, and returns `None` if this member does
+/// not lead. `there` forwards it, and is retried while its error is `Unavailable`.
 pub(crate) async fn ask<T, Here, There>(
     member: &Member,
     here: impl Fn() -> Here,

@@ -25,10 +25,10 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::lease_server::Lease;
 use kat_proto::ids::LeaseId;
 
-/// Renewals of one stream that are under way at a time; further requests wait.
+/// The maximum number of concurrent renewals on one keep-alive stream; further requests wait.
 const RENEWALS_MAX: usize = 128;
 
-/// The memory that each lease or key takes while a list of them is sorted and encoded.
+/// The memory, in bytes, of each lease or key while a list of them is sorted and encoded.
 const LEASE_BYTES: usize = 64;
 
 /// The service `Lease`.
@@ -44,8 +44,8 @@ impl LeaseService {
         LeaseService { member, call }
     }
 
-    /// The keys of a lease, with their share of the budget; `None` if it has ended. This member
-    /// reads them itself: the raft leader is needed by all.
+    /// Returns the keys of a lease (`None` if the lease has ended) and their memory reservation.
+    /// This member reads the keys itself, to spare the raft leader that all members depend on.
     async fn keys(
         &self,
         credentials: &Credentials,
@@ -104,7 +104,8 @@ impl Lease for LeaseService {
         self.member.identified(&credentials).await?;
         let (member, revoke, mut share) = (&self.member, request.into_inner(), None);
         if member.pool.is_some() {
-            // No lease is too large: it would expire anyway. The store keeps no events for it then.
+            // Never refuse a large lease: it would expire anyway. The store then keeps no events
+            // for it.
             let bytes = member.reader().estimate_revocation(LeaseId(revoke.id)).applier_bytes;
             let bytes = member.lacks_room_for(bytes).map_or(bytes, |room| room - room / 8);
             share = member.reserve(bytes, None).await?;
@@ -181,9 +182,9 @@ impl Lease for LeaseService {
     }
 }
 
-/// Renews leases at the same time, so that they share the rounds in which the raft leader makes
-/// sure that it leads, and answers in order. One after the other, the leases of a client that
-/// has thousands would expire while they wait.
+/// Runs the renewals of a stream concurrently, so that they share the rounds in which the leader
+/// confirms its leadership, and responds in request order. Renewed one by one, the leases of a
+/// client that has thousands would expire while they wait.
 fn together<T, F: Future<Output = Result<T, Status>>>(
     requests: impl Stream<Item = Result<pb::LeaseKeepAliveRequest, Status>>,
     renew: impl Fn(Result<pb::LeaseKeepAliveRequest, Status>) -> F,
@@ -230,7 +231,7 @@ async fn renew_if_permitted(
     leader::keep_alive(member, id, None).await
 }
 
-/// Returns the caller, unless it may not use all keys that the lease has on this member.
+/// Returns the caller if it has `access` to all keys that this member knows for the lease.
 async fn may_use(
     member: &Member,
     credentials: &Credentials,

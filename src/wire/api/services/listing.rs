@@ -1,8 +1,9 @@
-//! Sends a long list or a large revision, which is read from the store while it is sent.
+//! Streams a long range, or the events of a large revision, from the store while it is sent.
 //!
-//! The next piece is read when the connection can send it, so a client that does not read takes
-//! the memory of one piece. Under a memory limit it loses that too when other clients wait, and the
-//! piece is read again. If the store runs out of space in the meantime, the rest may be lost.
+//! The next batch of rows (a piece) is read when the connection can send it, so a client that does
+//! not read holds the memory of one piece. Under a memory limit, that memory is reclaimed when
+//! other clients wait, and the piece is read again. If the store runs out of space in the meantime,
+//! the remaining rows may be lost.
 
 use std::sync::Arc;
 
@@ -17,26 +18,28 @@ use crate::api::memory::unsent::Unsent;
 use crate::api::services::long_read::read_piece;
 use kat_core::store::Rejection;
 
-/// Appends about so many more bytes of some rows, and returns whether any are left.
+/// A function that appends about the given number of bytes of encoded rows to a buffer, and returns
+/// whether rows are left.
 type Read<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
 
-/// Rows in the store. A clone reads the same bytes from the same place.
+/// Rows that are read from the store while they are sent. A clone of `rows` reads the same bytes
+/// from the same position.
 pub(crate) struct Listing<R> {
     pub(crate) rows: R,
     pub(crate) read: Read<R>,
-    /// The bytes of all rows, and those of the longest.
+    /// The encoded size of all rows, and of the longest row, in bytes.
     pub(crate) bytes: usize,
     pub(crate) longest: usize,
     pub(crate) member: Arc<Member>,
     pub(crate) unsent: Option<Arc<Unsent>>,
 }
 
-/// A piece that is being sent.
+/// A batch of encoded rows that is being sent.
 struct Piece<R> {
-    /// Its bytes that were sent, and the others.
+    /// The number of bytes of this batch that were sent; `rest` holds the unsent bytes.
     sent: usize,
     rest: Option<LargeResponse>,
-    /// The rows after it, if there are any.
+    /// The rows after this batch, if there are any.
     after: Option<R>,
 }
 
@@ -66,8 +69,9 @@ impl<R: Clone + Send + Sync + 'static> Listing<R> {
         }))
     }
 
-    /// Reads a new piece, or again one of which so many bytes were sent. Then its next chunk is
-    /// taken at once, so that even the slowest client gets on; otherwise the chunk may be empty.
+    /// Reads a new batch of rows, or rereads a reclaimed batch of which `again` bytes were sent. A
+    /// reread returns its next chunk at once, so that even the slowest client progresses; otherwise
+    /// the returned chunk may be empty.
     async fn read(&self, again: Option<usize>) -> Result<(Bytes, Piece<R>), Status> {
         let sent = again.unwrap_or(0);
         let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));

@@ -25,7 +25,7 @@ pub(crate) struct LockService {
 }
 
 impl LockService {
-    /// A service that keeps its locks in these keys.
+    /// Creates the service, which stores its locks through the KV service `keys`.
     pub(crate) fn new(member: Arc<Member>, keys: Arc<KvService>) -> LockService {
         LockService { member, keys }
     }

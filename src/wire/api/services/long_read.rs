@@ -1,12 +1,12 @@
-//! Runs long reads on threads of their own, and ends them when their caller has gone.
+//! Runs long reads on separate threads, and cancels a read when its caller is dropped.
 //!
 //! A read that sorts a million keys keeps a core busy. Long reads may use half of the
 //! cores: a read that has run for 10 ms takes turns with the others. The rest of the cores
 //! is left to short reads, to writes, and to the threads that serve connections.
 //!
-//! Only a few reads at a time have their first 10 ms, or read a piece of a list. With a thread
-//! ready to run for each, the kernel would delay every step of a write behind all of them.
-//! Connections take turns at these limits.
+//! Only a few reads at a time may run their first 10 ms, or read a chunk of a long range. With a
+//! runnable thread for each read, the kernel would delay every step of a write behind all of them.
+//! These limits are fair between connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -24,10 +24,10 @@ use kat_core::replica::{Flow, Lane, Meter, Ticket};
 use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
 
-/// How long a read runs before it needs a turn, and how long a turn is.
+/// The time slice (turn) of a long read. A read runs this long before it needs its first turn.
 const TURN: Duration = Duration::from_millis(10);
 
-/// The turns of the whole process.
+/// Limits the long reads that hold a time slice to half of the cores, in the whole process.
 static TURNS: LazyLock<Arc<Lane>> = LazyLock::new(|| Arc::new(Lane::new(cores() / 2, 0)));
 
 /// Limits the threads for long reads. Further reads wait without a thread, so that other
@@ -44,8 +44,8 @@ fn cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().try_into().unwrap_or(1))
 }
 
-/// Reads on another thread. The share of the budget is held until the read has ended, even
-/// if the caller has gone.
+/// Runs a read on another thread, and returns its result together with `share`. That memory
+/// reservation is held until the read ends, even if the caller is cancelled.
 pub(crate) async fn long_read<T: Send + 'static>(
     reader: &Reader,
     share: Option<Share>,
@@ -64,9 +64,9 @@ pub(crate) async fn long_read<T: Send + 'static>(
     .await
 }
 
-/// Reads a piece of a response on another thread, once it has `memory`. It waits in a task of its
-/// own: the body of a response is not polled while its client does not read, and would keep its
-/// turn.
+/// Reads one chunk of a response on another thread, once the reservation `memory` resolves. The
+/// wait runs in a separate task: a response body is not polled while its client does not read, and
+/// would keep its place in the queue.
 pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
     memory: impl Future<Output = M> + Send + 'static,
     work: impl FnOnce(M) -> Result<T, Status> + Send + 'static,
@@ -82,7 +82,7 @@ pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
     done.map_err(|error| Status::internal(format!("a response was aborted: {error}")))?
 }
 
-/// The caller that waits for a read. The read ends once this is dropped.
+/// A guard that cancels a long read when it is dropped.
 #[derive(Default)]
 struct Caller {
     is_cancelled: Arc<AtomicBool>,
@@ -94,7 +94,7 @@ impl Drop for Caller {
     }
 }
 
-/// The state of a read that takes turns.
+/// The time-slicing state of one long read.
 struct Pace {
     is_cancelled: Arc<AtomicBool>,
     turns: Arc<Lane>,
@@ -106,7 +106,7 @@ struct Pace {
 struct CurrentTurn {
     /// When the current turn began, or the read itself.
     since: Option<Instant>,
-    /// Held until the read needs a turn.
+    /// The read's slot in `RUNNING`, held until the read needs its first turn.
     start: Option<Ticket>,
     turn: Option<Ticket>,
 }
@@ -121,8 +121,8 @@ impl Pace {
         }
     }
 
-    /// Waits for a turn, if this one is over. Returns whether the caller still waits for
-    /// the read.
+    /// Waits for a new time slice if the current one has ended. Returns false if the read was
+    /// cancelled.
     fn may_continue(&self) -> bool {
         let mut now = self.now.lock();
         let since = *now.since.get_or_insert_with(Instant::now);

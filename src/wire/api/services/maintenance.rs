@@ -36,8 +36,9 @@ pub(crate) struct MaintenanceService {
     member: Arc<Member>,
     snapshot: Arc<Call>,
     snapshots: Snapshots,
-    /// Held by the defragmentation that runs, and by the one that follows it. Both outlast their
-    /// clients. Further calls wait, and end with their clients: the next one does their work too.
+    /// One permit for the running defragmentation, and one for the next. Both continue if their
+    /// clients disconnect. Further calls wait, and end with their clients: the next run does their
+    /// work too.
     defragmentation: Arc<Semaphore>,
     next_defragmentation: Arc<Semaphore>,
 }
@@ -51,7 +52,7 @@ impl MaintenanceService {
         MaintenanceService { member, snapshot, snapshots, defragmentation, next_defragmentation }
     }
 
-    /// The version of the storage: that of the cluster, once it is decided.
+    /// Returns the storage version, which is the cluster version; empty until that is decided.
     fn storage_version(&self) -> String {
         self.member.reader().cluster_version().unwrap_or_default()
     }
@@ -177,13 +178,14 @@ impl Maintenance for MaintenanceService {
         let member = Arc::clone(&self.member);
         let timer = || self.member.metrics.snapshots.start_timer();
         let pieces = self.snapshots.begin(member, self.storage_version(), timer).await?;
-        // The caller may have lost its role while it waited for a place.
+        // The caller may have lost its role while it waited for a snapshot slot.
         self.member.may_administer(&credentials).await?;
         let call = Arc::clone(&self.snapshot);
         Ok(Response::new(pieces.inspect_ok(move |_| call.sent.inc()).boxed()))
     }
 
-    /// As in etcd, this has no timeout of its own: it waits for as long as the client does.
+    /// As in etcd, a leadership transfer has no timeout of its own: it waits as long as the client
+    /// does.
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
@@ -264,7 +266,8 @@ async fn propose_alarm(
     Ok(reply)
 }
 
-/// Member 0 covers all members. In the log it names only itself, as in etcd.
+/// Whether a request disarms an alarm on all members, by naming member 0. In the raft log, as in
+/// etcd, that ID matches only itself.
 fn is_for_all_members(request: &pb::AlarmRequest) -> bool {
     request.action == AlarmAction::Deactivate as i32 && request.member_id == 0
 }
@@ -279,7 +282,7 @@ async fn defragment(member: &Member) -> Result<(), Status> {
     loop {
         let (began, was_frozen) = (std::time::Instant::now(), member.reader().is_frozen());
         let is_done = member.replica.defragment().await;
-        // The engine's own threads do this work, so its duration stands for it.
+        // The engine's own threads do this work, so charge its duration instead of CPU time.
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
         Meter::current().add(nanos, 0);
         if member.reader().has_damaged_table() {
@@ -289,12 +292,12 @@ async fn defragment(member: &Member) -> Result<(), Status> {
             return Ok(());
         }
         if !was_frozen && !member.reader().is_frozen() {
-            // The client may have gone.
+            // Log the failure too, because the client may have disconnected.
             let (event, hint) = ("defragmentation_refused", "free disk space, and run it again");
             tracing::warn!(event, hint, "the disk has too little space for a defragmentation");
             return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
         }
-        // It may fit after the snapshot, for which etcd waits too.
+        // The defragmentation may fit on the disk after the snapshot ends; etcd waits for that too.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -6,12 +6,12 @@
 //!   `quorum.rs` decides which members may be added and removed.
 //! - `kv_call.rs` reserves the memory of a call of `kv.rs`; `kv_tonic.rs` adapts it to tonic.
 //! - `fit.rs` refuses a request that is too large for the memory limit.
-//! - Streams with large messages are `encoded.rs` without tonic: `events.rs` has those of watchers,
-//!   and `listing.rs` reads rows while they are sent.
+//! - `encoded.rs` lets streams with large messages bypass tonic's encoder: `events.rs` encodes
+//!   watch responses, and `listing.rs` reads rows while they are sent.
 //! - `prefix_quota.rs` refuses writes to a prefix that is over its quota.
-//! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`. Each call
-//!   is a `contender.rs`.
-//! - `leader.rs` passes calls on to the raft leader.
+//! - `lock.rs` and `election.rs` are clients of the keyspace, and wait in a queue of keys
+//!   (`queue.rs`). `contender.rs` runs one such call.
+//! - `leader.rs` forwards calls to the raft leader.
 //! - Passwords are hashed in `password_queue.rs`, unless `known_passwords.rs` remembers them.
 //!   `root.rs` puts a declared root password in force.
 //! - Long reads run in `long_read.rs`; `snapshot.rs` is one call of `maintenance.rs`.

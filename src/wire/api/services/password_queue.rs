@@ -19,20 +19,20 @@ use tonic::Status;
 use crate::api::client::ConnectionNumber;
 use crate::api::status;
 
-/// The most computations at a time. There are also no more than half of the processors, so
-/// that the other half serves everything else.
+/// The maximum number of concurrent password hashes. They are also limited to half of the
+/// processors, so that the other half serves everything else.
 const TURNS_MAX: usize = 4;
 
-/// Callers that may wait for one user on one connection; further ones are refused with "too
-/// many requests".
+/// The maximum number of waiting callers for one user on one connection; further ones are refused
+/// with "too many requests".
 const WAITING_MAX: usize = 4096;
 
-/// The queue; cheap to clone.
+/// A fair queue that limits concurrent password hashing; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PasswordQueue(Arc<Mutex<Queue>>);
 
 struct Queue {
-    /// Turns that no caller has.
+    /// The number of free hashing permits (turns).
     free: usize,
     users: BTreeMap<String, UserQueue>,
     /// The user whose caller had the last turn.
@@ -47,7 +47,7 @@ struct UserQueue {
     last: ConnectionNumber,
 }
 
-/// The right to compute. The next caller gets it when this is dropped.
+/// A permit to hash one password. Dropping it passes it to the next waiting caller.
 struct Turn(Option<PasswordQueue>);
 
 impl PasswordQueue {
@@ -62,9 +62,9 @@ impl PasswordQueue {
         PasswordQueue(Arc::new(Mutex::new(queue)))
     }
 
-    /// Waits for a turn, and does the work on a new thread: long reads may use all threads
-    /// of the pool. Work that has begun keeps its turn until it is done, even if its caller
-    /// has gone.
+    /// Waits for a permit, and runs `work` on a new thread, because long reads may occupy the whole
+    /// blocking pool. Work that has begun keeps its permit until it is done, even if its caller is
+    /// cancelled.
     pub(crate) async fn work<T: Send + 'static>(
         &self,
         user: &str,
@@ -153,7 +153,7 @@ impl Queue {
     }
 }
 
-/// The next key of a map; after the last comes the first.
+/// Returns the key after `last` in a map, wrapping around to the first key.
 fn next_key<K: Ord + Clone, V>(map: &BTreeMap<K, V>, last: &K) -> Option<K> {
     let behind = map.range((Excluded(last), Unbounded)).next();
     behind.or_else(|| map.first_key_value()).map(|(key, _)| key.clone())

@@ -7,14 +7,15 @@ use crate::api::services::long_read::long_read;
 use kat_core::store::{Caller, Reader, Request};
 
 impl Member {
-    /// Decides on a request that the cheap check of the store has found. The caller has been
-    /// admitted, so it may learn the prefix and its size.
+    /// Checks a write exactly against the prefix quotas, after the store's cheap check has flagged
+    /// it. The caller has been authorized, so the error may reveal the prefix and its size.
     pub(crate) async fn check_prefix_quotas(
         &self,
         caller: &Caller,
         request: &Request,
     ) -> Result<(), Status> {
-        // The agent of a node must keep the cluster running. A host program is a client.
+        // A node's agent is exempt, because it must keep the cluster running. An embedding program
+        // is not.
         if caller.is_agent && self.options.agent_keys.is_some() {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! The service `Query`, through which an administrator asks the queries of a member.
+//! The service `Query`, through which an administrator sends queries such as `top` to a member.
 
 use std::sync::Arc;
 

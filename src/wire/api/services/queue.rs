@@ -27,10 +27,11 @@ use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::ids::LeaseId;
 use kat_proto::mvccpb::{Event, KeyValue};
 
-/// The TTL in seconds of the lease of a client that brings none.
+/// The TTL, in seconds, of the lease that is granted to a client that passes no lease.
 const LEASE_TTL: i64 = 60;
 
-/// The queue of one lock or election.
+/// The queue of keys under the prefix of one lock or election, accessed with one caller's
+/// credentials.
 #[derive(Clone)]
 pub(crate) struct Queue {
     pub(super) member: Arc<Member>,
@@ -42,9 +43,9 @@ pub(crate) struct Queue {
 /// The position of a key in its queue, at one revision. The keys have no values.
 #[derive(Clone, Default)]
 pub(super) struct Position {
-    /// The key, if it exists.
+    /// The caller's own key, if it exists.
     pub(super) own: Option<KeyValue>,
-    /// An older key, if there is one.
+    /// A key that was created before the caller's key, if there is one.
     pub(super) ahead: Option<KeyValue>,
     pub(super) header: Option<pb::ResponseHeader>,
 }
@@ -79,7 +80,7 @@ impl Queue {
         Queue { member, keys, credentials, prefix }
     }
 
-    /// Returns the lease, or a new one if the id is 0.
+    /// Returns the lease ID `id`, or grants a new lease if `id` is 0.
     pub(crate) async fn lease(&self, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
@@ -91,19 +92,20 @@ impl Queue {
         Ok(expect_reply!(reply, LeaseGrant).id)
     }
 
-    /// Returns the same queue without the limits of the caller's permissions.
+    /// Returns the same queue with the agent's credentials, which bypass permission checks.
     pub(super) fn into_privileged(self) -> Queue {
         Queue { credentials: Credentials::Agent, ..self }
     }
 
-    /// The key of a lease.
+    /// Returns the queue key for a lease: the prefix, followed by the lease ID in hex.
     pub(super) fn key_of(&self, lease: i64) -> Bytes {
         let sign = if lease < 0 { "-" } else { "" };
         let own = format!("{sign}{:x}", lease.unsigned_abs());
         [&self.prefix[..], own.as_bytes()].concat().into()
     }
 
-    /// Writes a key if it has this creation revision. Returns whether it did, and the position.
+    /// Puts a key if its creation revision is `created`. Returns whether the key was written, and
+    /// its position in the queue.
     pub(super) async fn write(
         self,
         put: pb::PutRequest,
@@ -151,8 +153,8 @@ impl Queue {
         }
     }
 
-    /// Whether a deleted key had an older one ahead until its deletion; false if that history is
-    /// compacted.
+    /// Whether the deleted key `kv` still had an older key ahead of it when it was deleted; false
+    /// if that history is compacted.
     pub(super) async fn was_deleted_while_waiting(&self, kv: &KeyValue) -> Result<bool, Status> {
         let mut changes = self.watch(kv.key.clone(), Bytes::new(), kv.mod_revision).await?;
         while let Some(events) = changes.next().await? {
@@ -220,7 +222,7 @@ impl Queue {
         self.watch(self.prefix.clone(), self.end(), from).await
     }
 
-    /// The reads of a [`Position`]: the key itself, and [`Queue::one_key`].
+    /// Returns the two reads that yield a [`Position`]: the key itself, and [`Queue::one_key`].
     fn locate(
         &self,
         key: &Bytes,
@@ -258,8 +260,7 @@ impl Queue {
         KvCall { has_budget: false, ..KvCall::new(&self.credentials, Encoding::Whole) }
     }
 
-    /// The end of the range of all keys. The prefix ends with a slash, and the next byte is
-    /// a zero.
+    /// Returns the range end of the queue's keys: the prefix, with its final `/` replaced by `0`.
     fn end(&self) -> Bytes {
         let mut end = self.prefix.to_vec();
         end.pop();
@@ -268,13 +269,13 @@ impl Queue {
     }
 }
 
-/// The changes of watched keys.
+/// A watch on keys of a lock or election queue.
 pub(crate) struct Changes {
     stream: WatchStream,
 }
 
 impl Changes {
-    /// The next changes; `None` if the watcher was cancelled, for example by a compaction.
+    /// Waits for the next events; `None` if the watcher was cancelled, for example by a compaction.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         loop {
             let Some(response) = self.stream.next().await else {

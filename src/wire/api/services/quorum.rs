@@ -8,18 +8,18 @@
 use crate::api::status::{self, Refusal};
 use kat_proto::etcdserverpb::Member;
 
-/// The connection to another member.
+/// The state of the connection to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Connection {
-    /// There is none.
+    /// There is no connection.
     Down,
-    /// It is new, and may be lost again.
+    /// The connection is recent, and may be lost again.
     New,
-    /// It has lasted.
+    /// The connection has lasted long enough to count for the quorum.
     Stable,
 }
 
-/// The members, and the connections to them.
+/// Checks membership changes against the member list and the state of each member's connection.
 pub(crate) struct Quorum<'a> {
     members: &'a [Member],
     connection: &'a dyn Fn(u64) -> Connection,
@@ -38,8 +38,7 @@ impl<'a> Quorum<'a> {
     /// Refuses to add a member if quorum could be lost.
     pub(crate) fn may_add(&self, is_learner: bool) -> Result<(), Refusal> {
         let (voters, started) = self.voters_without(0);
-        // A second member can only start after it was added, so the first one alone may add
-        // it.
+        // A second member can only start after it was added, so a single voter may always add it.
         let is_second = voters == 1 && started == 1;
         if !is_learner && !is_second && started < majority(voters + 1) {
             return Err(status::NOT_ENOUGH_STARTED);
@@ -86,7 +85,7 @@ impl<'a> Quorum<'a> {
         Ok(())
     }
 
-    /// How many voters there are without this one, and how many of them have started.
+    /// Returns the number of voters other than `id`, and how many of those have started.
     fn voters_without(&self, id: u64) -> (usize, usize) {
         let voters = || self.members.iter().filter(|member| !member.is_learner && member.id != id);
         (voters().count(), voters().filter(|member| !member.name.is_empty()).count())

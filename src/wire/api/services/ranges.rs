@@ -5,7 +5,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Ranges by their first key, with their end. Ranges that touch are joined.
+/// A set of keys, stored as a map from each range's first key to its end. Adjacent and overlapping
+/// ranges are merged.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
     ends: BTreeMap<Bytes, Bytes>,

@@ -1,4 +1,4 @@
-//! Puts a root password in force, which the operator has declared outside the store.
+//! Enforces a root password that the operator has configured outside the store.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,11 +13,13 @@ use kat_proto::kat::log;
 
 const ROOT: &str = "root";
 
-/// Members that start at the same time can undo each other's first steps.
+/// The maximum attempts to set the root password. Members that start at the same time can undo each
+/// other's first steps.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Gives the user root this password and its role, and enables authentication. It proposes nothing
-/// if that is so already. Members may do this at the same time, and repeat it after a crash.
+/// Gives the user root this password and the role root, and enables authentication. Proposes
+/// nothing if both are already in effect. Members may run this concurrently, and repeat it after a
+/// crash.
 pub(crate) async fn require_password(member: &Member, password: String) -> Result<(), Status> {
     let (replica, cost) = (&member.replica, member.options.bcrypt_cost);
     let mut refusal = String::new();
@@ -50,7 +52,8 @@ pub(crate) async fn require_password(member: &Member, password: String) -> Resul
     Err(Status::failed_precondition(refusal))
 }
 
-/// Returns the changes that give root a password. One that is rejected may not have been needed.
+/// Returns the auth changes that give root a password. A rejected change may just have been
+/// unnecessary.
 fn changes(is_on: bool, hashed_password: String) -> Vec<Change> {
     let name = || ROOT.to_owned();
     if is_on {
@@ -59,7 +62,7 @@ fn changes(is_on: bool, hashed_password: String) -> Vec<Change> {
         return vec![Change::UserChangePassword(request)];
     }
     vec![
-        // An earlier root may be one that takes no password.
+        // An existing root user may have been created without a password.
         Change::UserDelete(pb::AuthUserDeleteRequest { name: name() }),
         Change::RoleAdd(pb::AuthRoleAddRequest { name: name() }),
         Change::UserAdd(pb::AuthUserAddRequest { name: name(), hashed_password, ..<_>::default() }),

@@ -3,8 +3,8 @@
 //! A thread writes the file into a short queue, and waits there for the client. It ends
 //! when the client disconnects. Nothing is written to disk, and writes to the store go on.
 //!
-//! The number of snapshots at a time is limited. A client that hardly reads loses its place
-//! to the next one that waits.
+//! The number of concurrent snapshots is limited. A client that reads too slowly loses its slot to
+//! the next waiting client.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -28,21 +28,21 @@ use kat_core::replica::Meter;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
-/// The size of a piece, as in etcd.
+/// The size of a snapshot chunk, in bytes, as in etcd.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Pieces that are ready for a client; then the thread waits.
+/// The maximum number of chunks queued for a client; beyond it, the snapshot's thread waits.
 const PIECES_WAITING_MAX: usize = 8;
 
-/// Snapshots at a time. Each has a thread, and keeps the store from freeing what is
-/// deleted. Further clients wait until one ends.
+/// The maximum number of concurrent snapshots. Each has a thread, and keeps the store from freeing
+/// deleted rows. Further clients wait until a snapshot ends.
 const SNAPSHOTS_MAX: usize = 8;
 
-/// How long a client may read nothing while others wait for its place.
+/// How long a client may read nothing while other clients wait for a snapshot slot.
 const GRACE: Duration = Duration::from_secs(10);
-/// How long it may take per piece on average: 64 KiB per second.
+/// The average time that a client may take per chunk, which is 64 KiB per second.
 const TIME_PER_PIECE: Duration = Duration::from_millis(500);
-/// How often the first waiting client looks for slower ones.
+/// How often a waiting client checks for a snapshot whose client reads too slowly.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 
 /// The snapshots that are being sent.
@@ -53,11 +53,11 @@ pub(crate) struct Snapshots {
 
 type Piece = Result<SnapshotResponse, Status>;
 
-/// The queue of pieces of one snapshot.
+/// The queue of unsent chunks of one snapshot.
 struct PieceQueue {
-    /// `None` once the client has lost its place.
+    /// `None` once the client has lost its snapshot slot.
     pieces: Option<mpsc::Receiver<Piece>>,
-    /// After this, the client is too slow.
+    /// The deadline after which the client counts as too slow.
     until: Instant,
 }
 
@@ -73,8 +73,8 @@ impl Snapshots {
         }
     }
 
-    /// Waits for a place, and begins a snapshot. `version` is that of the storage; the
-    /// result of `hold` is dropped when the snapshot ends.
+    /// Waits for a free slot, and starts a snapshot. `version` is the storage version; the result
+    /// of `hold` is dropped when the snapshot ends.
     pub(crate) async fn begin<H: Send + 'static>(
         &self,
         member: Arc<Member>,
@@ -108,7 +108,7 @@ impl Snapshots {
 }
 
 impl PieceQueue {
-    /// Whether there are pieces that the client should have read by now.
+    /// Whether the client's deadline has passed while chunks wait for it.
     fn is_late(&self, now: Instant) -> bool {
         self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
     }
@@ -148,7 +148,7 @@ fn send(member: &Member, version: String, out: &mpsc::Sender<Result<SnapshotResp
     }
 }
 
-/// Splits the file into pieces.
+/// Splits the snapshot file into response messages, and hashes it.
 struct Splitter {
     out: mpsc::Sender<Result<SnapshotResponse, Status>>,
     version: String,
@@ -156,7 +156,7 @@ struct Splitter {
 }
 
 impl Splitter {
-    /// Returns the writer for a file of so many bytes. The first chunk gets the header.
+    /// Returns the writer for a file of `remaining` bytes. The first chunk gets the header.
     fn begin(&mut self, mut remaining: u64, mut header: Option<ResponseHeader>) -> impl Write {
         Chunked::new(PIECE_BYTES, move |piece| {
             self.hash.update(&piece);
@@ -165,7 +165,7 @@ impl Splitter {
         })
     }
 
-    /// Sends the hash, after that writer was flushed.
+    /// Sends the file's SHA-256 as the last message. The writer from `begin` must be flushed first.
     fn finish(self) -> io::Result<()> {
         self.send(None, Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
     }

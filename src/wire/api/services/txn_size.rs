@@ -7,30 +7,30 @@
 use crate::api::status::{self, Refusal};
 use kat_proto::varint;
 
-/// The numbers of the list fields of a txn: compares, and both branches.
+/// The protobuf field numbers of a txn's lists: the compares, and both branches.
 const COMPARE: u64 = 1;
 const SUCCESS: u64 = 2;
 const FAILURE: u64 = 3;
-/// The number of the field of an operation that holds a nested txn.
+/// The protobuf field number of a nested txn in an operation.
 const NESTED: u64 = 4;
 
 /// The depth of nested txns that are counted; the decoder refuses deeper ones.
 const DEPTH_MAX: usize = 100;
 
-/// How many lists of the greatest length a txn may have, including its nested txns. etcd
+/// The number of full-length lists that a txn may have in total, including its nested txns. etcd
 /// limits only each list, so it allows millions of operations in one request.
 const LISTS_MAX: usize = 128;
 
-/// The memory of a decoded operation, and of its response.
+/// The memory, in bytes, of a decoded operation and its response.
 const OP_BYTES: usize = 320;
 
-/// The most compares and operations of a txn, including its nested txns.
+/// Returns the maximum number of compares and operations in a txn, including its nested txns.
 pub(crate) fn total_max(ops_max: usize) -> usize {
     ops_max.saturating_mul(LISTS_MAX)
 }
 
-/// Refuses a txn with a list that is too long, or with too many operations in all its
-/// lists. Returns the memory that its operations take once they are decoded.
+/// Refuses an encoded txn with a list that is too long, or with too many operations in total.
+/// Returns the memory, in bytes, that its operations use once they are decoded.
 pub(crate) fn txn(message: &[u8], ops_max: usize) -> Result<usize, Refusal> {
     let mut left = total_max(ops_max);
     if has_too_many(message, ops_max, &mut left, DEPTH_MAX) {
@@ -63,7 +63,8 @@ fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> b
     false
 }
 
-/// The fields of a message that have a length, up to the first malformed one.
+/// Iterates over the length-delimited fields of a protobuf message, up to the first malformed
+/// field.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {

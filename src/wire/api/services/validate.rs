@@ -70,7 +70,7 @@ pub(crate) fn txn(request: &pb::TxnRequest, ops_max: usize) -> Checked {
     Ok(())
 }
 
-/// Checks the URLs under which members reach one another, and sorts them.
+/// Validates peer URLs, and returns them normalized and sorted.
 pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, Refusal> {
     let url = |url: &String| Endpoint::parse(url.trim()).map(|url| url.to_string());
     let urls: Result<Vec<_>, _> = urls.iter().map(url).collect();
@@ -83,13 +83,15 @@ fn has_key(key: &Bytes) -> Checked {
     if key.is_empty() { Err(status::EMPTY_KEY) } else { Ok(()) }
 }
 
-/// A nested txn may have as many operations as the longest list of its parent leaves free.
+/// Validates the compares and operations of a txn. A nested txn may have `ops_max` operations per
+/// list, less the length of its parent's longest list.
 fn txn_fields(request: &pb::TxnRequest, ops_max: usize) -> Checked {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = ops_max.checked_sub(longest).ok_or(status::TOO_MANY_OPS)?;
     for compare in &request.compare {
         has_key(&compare.key)?;
-        // In etcd such a compare can hold whatever the key is, so the guarded writes run.
+        // In etcd an invalid compare can succeed whatever the key is, so the guarded writes would
+        // run.
         if !CompareResult::is_valid(compare.result) || !CompareTarget::is_valid(compare.target) {
             return Err(status::INVALID_COMPARE);
         }
@@ -114,7 +116,8 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Adds deletions first, then nested txns in order, then puts.
+    /// Collects the writes of a list, and fails if a key is written twice. Adds deletions first,
+    /// then nested txns in order, then puts.
     fn of(ops: &'a [pb::RequestOp]) -> Result<Writes<'a>, Refusal> {
         let mut writes = Writes::default();
         for op in ops {
@@ -135,7 +138,8 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
-    /// Only one of the two branches is carried out, so both may write the same key.
+    /// Adds the writes of a nested txn. Only one of its branches runs, so both may write the same
+    /// key.
     fn nest(&mut self, txn: &'a pb::TxnRequest) -> Checked {
         let success = Writes::of(&txn.success)?;
         let failure = Writes::of(&txn.failure)?;

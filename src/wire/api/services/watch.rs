@@ -74,11 +74,11 @@ impl Watch for WatchService {
     }
 }
 
-/// Connects the two streams of one client with its watchers.
+/// Connects the request and response streams of one `Watch` call to its watchers.
 struct Session {
     credentials: Credentials,
     tally: SharedTally,
-    /// The memory of the watchers.
+    /// The memory reservation of the stream's watchers.
     kept: Kept,
     /// `None` once the client has ended its stream of requests.
     requests: Option<Streaming<pb::WatchRequest>>,
@@ -119,7 +119,8 @@ impl Session {
         self.prefers_responses = false;
         self.member.fill_header(&mut outgoing.response.header);
         self.call.sent.inc();
-        // Progress of the whole stream and the ends of watchers have no range, and are not counted.
+        // Stream-wide progress notifications and cancellations have no key range, and are not
+        // counted.
         if let Some(range) = self.responses.range_of(outgoing.response.watch_id) {
             let subject = Subject::new(WATCH, &range.from, range.to.as_deref().unwrap_or(&[0]));
             let bytes = outgoing.response.encoded_len()
