@@ -35,7 +35,7 @@ const CODES: [&str; 17] = [
 /// A gRPC method with its metrics.
 #[derive(Debug)]
 pub(crate) struct Call {
-    /// Its name, kind and messages.
+    /// The method's path, streaming kind and message types.
     pub(crate) method: &'static Method,
     /// Calls that have begun.
     pub(crate) started: IntCounter,
@@ -44,7 +44,7 @@ pub(crate) struct Call {
     /// Messages sent.
     pub(crate) sent: IntCounter,
     handled: Vec<IntCounter>,
-    /// Durations, for failures and successes.
+    /// The latency histograms: for each metric, one for failures and one for successes.
     seconds: Vec<[Histogram; 2]>,
     /// How long calls were open, with extensive metrics only.
     open_seconds: Option<Histogram>,
@@ -57,12 +57,12 @@ impl Call {
         self.handled[at].inc();
     }
 
-    /// Whether its duration is measured.
+    /// Whether the method has one of etcd's request duration histograms.
     pub(crate) fn is_timed(&self) -> bool {
         !self.seconds.is_empty()
     }
 
-    /// Whether the time for which calls are open is measured.
+    /// Whether the method has the `grpc_server_handling_seconds` histogram of extensive metrics.
     pub(crate) fn is_measured(&self) -> bool {
         self.open_seconds.is_some()
     }
@@ -93,12 +93,12 @@ impl Call {
     }
 }
 
-/// All methods.
+/// The metrics of all gRPC methods, looked up by path.
 pub(crate) struct Calls(Vec<Arc<Call>>);
 
 /// The result of looking up a path.
 pub(crate) enum Found<'a> {
-    /// A method.
+    /// The method exists; the field holds its metrics.
     Call(&'a Arc<Call>),
     /// The service exists, the method does not.
     Service,
@@ -123,8 +123,8 @@ impl Calls {
         if is_known { Found::Service } else { Found::Nothing }
     }
 
-    /// Counts the calls of these methods that took at most so many seconds. A range has two
-    /// histograms; the finer one counts.
+    /// Returns the combined latency histogram of these methods, as upper bounds in seconds with
+    /// cumulative counts. Range has two histograms; the finer one is used.
     pub(crate) fn times(&self, methods: &[Direct]) -> Vec<(f64, u64)> {
         let is_wanted =
             |call: &&Arc<Call>| call.method.direct.is_some_and(|it| methods.contains(&it));
@@ -138,7 +138,7 @@ impl Calls {
         sums
     }
 
-    /// The method of a path that is certainly one of them.
+    /// Returns the metrics of the method at `path`. Panics if there is no such method.
     pub(crate) fn get(&self, path: &str) -> Arc<Call> {
         match self.find(path) {
             Found::Call(call) => Arc::clone(call),
@@ -156,7 +156,7 @@ fn is_timed(method: &Method) -> bool {
     }
 }
 
-/// The families of all metrics.
+/// The Prometheus families from which each method's metrics are taken.
 struct Counts {
     started: IntCounterVec,
     received: IntCounterVec,

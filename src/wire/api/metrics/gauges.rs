@@ -10,7 +10,7 @@ use crate::net::version::ETCD_VERSION;
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::AlarmType;
 
-/// All these metrics.
+/// Collects the current metrics of the replica, the store, the features, memory and the machine.
 pub(crate) fn take(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily> {
     let mut families = counted_by_the_replica(replica);
     families.extend(standing(replica));
@@ -22,7 +22,7 @@ pub(crate) fn take(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily>
     families
 }
 
-/// The counters of the replica. In etcd, two of them are gauges.
+/// Collects the replica's counters. Two of them are exported as gauges, as in etcd.
 fn counted_by_the_replica(replica: &Replica) -> Vec<MetricFamily> {
     let counters = replica.counters();
     let mut families = counters.gather();
@@ -169,7 +169,7 @@ fn identity(replica: &Replica) -> Vec<MetricFamily> {
     families
 }
 
-/// Which features are on.
+/// Returns the metric of the feature gates' states; `None` if there are no feature gates.
 fn feature_states(features: &[Feature]) -> Option<MetricFamily> {
     let states = features.iter().map(|feature| {
         let labels = [("name", feature.name.to_owned()), ("stage", feature.stage.to_owned())];

@@ -5,12 +5,13 @@ use prometheus::proto::{MetricFamily, MetricType};
 use super::gauges::{family, metric};
 use kat_core::store::{QuotaState, Reader, Sums, key_text};
 
-/// Prefixes that have series.
+/// How many of the largest prefixes are exported as metrics.
 const LARGEST: usize = 20;
 const CLOSED: &str = "kat_prefix_closed";
 const CLOSED_HELP: &str = "Whether a prefix takes no new keys.";
 
-/// All these metrics, or only whether any prefix is closed.
+/// Collects the metrics of prefix sizes and quotas. Unless `may_name` is set, it hides the
+/// prefixes, and reports only whether any prefix refuses new keys.
 pub(crate) fn take(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
     let quotas = reader.prefix_quotas();
     let mut families = Vec::new();

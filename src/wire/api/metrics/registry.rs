@@ -19,17 +19,17 @@ use kat_core::replica::Replica;
 use kat_core::replica::families::{counters, doubling, gauges as gauge_family, histograms};
 pub use kat_upkeep::Gauge;
 
-/// Versions of client libraries that are counted separately. Further ones count as "other",
-/// so that clients cannot fill the memory with names.
+/// The maximum number of client library versions that are counted separately. Further ones count as
+/// "other", so that clients cannot fill the memory with names.
 const VERSIONS_MAX: usize = 64;
 
-/// Longer versions count as "other" too.
+/// A client version string longer than this, in bytes, counts as "other".
 const VERSION_BYTES_MAX: usize = 64;
 
 /// The metrics of the API.
 pub(crate) struct Metrics {
     registry: Registry,
-    /// All gRPC methods.
+    /// The metrics of each gRPC method.
     pub(crate) calls: Calls,
     clients: IntCounterVec,
     versions: Mutex<BTreeSet<String>>,
@@ -49,7 +49,7 @@ pub(crate) struct Metrics {
     pub(crate) hashes: Histogram,
     /// Durations of `HashKV`.
     pub(crate) revision_hashes: Histogram,
-    /// Defragmentations.
+    /// The duration of defragmentations, and whether one is running.
     pub(crate) defragments: Defragments,
     /// Durations of snapshots.
     pub(crate) snapshots: Histogram,
@@ -176,7 +176,7 @@ impl Metrics {
         self.clients.with_label_values(&[kind, version])
     }
 
-    /// All metrics in Prometheus' text format 0.0.4. `families` are those of other parts.
+    /// Renders all metrics in Prometheus' text format 0.0.4, including the caller's `families`.
     pub(crate) fn text(
         &self,
         replica: &Replica,
@@ -218,7 +218,7 @@ impl Defragments {
         Defragments { seconds, running }
     }
 
-    /// Begins a defragmentation.
+    /// Counts a defragmentation as running, and times it, until the returned guard is dropped.
     pub(crate) fn begin(&self) -> Defragment<'_> {
         self.running.inc();
         Defragment { counts: self, _timer: self.seconds.start_timer() }

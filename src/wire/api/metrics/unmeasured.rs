@@ -8,7 +8,7 @@ use prometheus::proto::{Counter, Gauge, Histogram, Metric, MetricFamily, MetricT
 
 const HELP: &str = "Always 0: kat does not measure this.";
 
-/// The names, by type.
+/// The names of the etcd metrics that are always zero, by metric type.
 const NAMES: &[(MetricType, &[&str])] = &[
     (
         MetricType::GAUGE,
@@ -79,7 +79,7 @@ const NAMES: &[(MetricType, &[&str])] = &[
     (MetricType::SUMMARY, &["go_gc_duration_seconds"]),
 ];
 
-/// All these metrics.
+/// Returns all metrics that are exported as a constant zero.
 pub(super) fn take() -> impl Iterator<Item = MetricFamily> {
     let of_type = |(kind, names): &'static (MetricType, &'static [&'static str])| {
         names.iter().map(move |name| family(name, *kind))
