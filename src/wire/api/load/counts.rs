@@ -1,5 +1,5 @@
-//! The figures of the load: [`Counts`] of calls with their [`Latencies`], and the [`Client`] that
-//! made them. Members send them to each other as JSON.
+//! The load statistics: [`Counts`] of calls with their [`Latencies`], and the [`Client`] that made
+//! the calls. Members send the statistics to each other as JSON.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,14 +11,15 @@ use kat_core::store::key_text;
 
 /// Durations below two to this power, in microseconds, share the first bucket.
 const FIRST_OCTAVE: u32 = 5;
-/// Four buckets for each doubling, up to half a minute; longer calls share the last one.
+/// The number of latency buckets: four for each doubling, up to half a minute. Longer calls share
+/// the last bucket.
 const BUCKETS: usize = 80;
 
-/// Sums over calls.
+/// The summed load statistics of a group of calls.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// Calls; of a watch, the requests that created watchers.
+    /// The number of calls; for watches, the number of requests that created watchers.
     pub calls: u64,
     /// Bytes of the requests.
     pub bytes_in: u64,
@@ -30,12 +31,12 @@ pub struct Counts {
     pub events: u64,
     /// The processor time, in nanoseconds.
     pub work: u64,
-    /// The times until the responses began.
+    /// The latencies from each call's arrival to the start of its response.
     pub latencies: Latencies,
 }
 
 impl Counts {
-    /// Adds other calls.
+    /// Adds the statistics of `other` to these.
     pub fn add(&mut self, other: &Counts) {
         self.calls = self.calls.saturating_add(other.calls);
         self.bytes_in = self.bytes_in.saturating_add(other.bytes_in);
@@ -50,7 +51,7 @@ impl Counts {
 /// A histogram of durations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Latencies {
-    /// Calls by bucket, up to the last one that has any.
+    /// The number of calls in each bucket, up to the last non-empty bucket.
     buckets: Vec<u32>,
     max_micros: u64,
 }
@@ -68,7 +69,7 @@ impl Latencies {
         Some(end.min(self.max_micros) as f64 / 1000.0)
     }
 
-    /// Counts a call.
+    /// Records a call that took `micros` microseconds.
     pub(crate) fn observe(&mut self, micros: u64) {
         let at = bucket(micros);
         self.make_room(at + 1);
@@ -76,7 +77,7 @@ impl Latencies {
         self.max_micros = self.max_micros.max(micros);
     }
 
-    /// Adds other calls.
+    /// Merges another histogram into this one.
     pub(crate) fn add(&mut self, other: &Latencies) {
         self.make_room(other.buckets.len().min(BUCKETS));
         for (ours, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
@@ -100,18 +101,18 @@ fn bucket(micros: u64) -> usize {
     usize::try_from(at).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
 
-/// The first duration after a bucket.
+/// Returns the exclusive upper bound of a bucket, in microseconds.
 fn bucket_end(at: usize) -> u64 {
     ((5 + at as u64 % 4) << (at / 4)) << (FIRST_OCTAVE - 2)
 }
 
-/// A client: all connections that have the same name and address.
+/// A client in the load statistics: all connections that have the same name and address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Client {
-    /// Its user, or else the common name of its certificate.
+    /// The client's user name, or else the common name of its certificate.
     #[serde(with = "shared_text")]
     pub name: Option<Arc<str>>,
-    /// Where it connects from.
+    /// The address from which the client connects.
     pub address: Address,
 }
 
@@ -125,7 +126,7 @@ pub enum Address {
     InProcess,
     /// A Unix socket.
     Unix,
-    /// A host.
+    /// A host with this IP address.
     Ip(IpAddr),
 }
 
@@ -148,7 +149,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// serde reads and writes an `Arc` only with a feature.
+/// Serializes an `Option<Arc<str>>` as a string, because serde supports `Arc` only with a feature.
 mod shared_text {
     use std::sync::Arc;
 

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! `subject.rs` names the operation and the keys of a call. `tally.rs` follows one call, and
-//! charges it the measured work. `tables.rs` has the bounded tables, `counts.rs` their figures, and
-//! `window.rs` the last minute.
+//! charges it the measured CPU time, called work. `tables.rs` has the bounded tables, `counts.rs`
+//! their statistics, and `window.rs` the sliding window of the last minute.
 //!
 //! - Memory is bounded, however many clients and keys there are. A table that has left calls out
 //!   says so, and its counts are lower bounds.

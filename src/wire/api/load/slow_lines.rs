@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The most warnings in a second. On an overloaded machine, every call is slow.
+/// The maximum number of slow-call warnings per second. On an overloaded machine, every call is
+/// slow.
 const LINES_MAX: u32 = 20;
 
-/// The warnings of the present second.
+/// Rate-limits the warnings about slow calls, by counting those of the current second.
 #[derive(Default)]
 pub(crate) struct SlowLines(Mutex<Second>);
 
@@ -19,7 +20,8 @@ struct Second {
 }
 
 impl SlowLines {
-    /// Returns how many lines were left out before this one, unless this one is left out too.
+    /// Returns `None` if this warning must be suppressed. Otherwise returns how many warnings were
+    /// suppressed since the last logged one.
     pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
         let mut second = self.0.lock();
         if second.began.is_none_or(|began| began + Duration::from_secs(1) <= now) {

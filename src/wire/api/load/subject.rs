@@ -5,15 +5,15 @@ use bytes::Bytes;
 use kat_core::store::{Heaviest, group_of};
 use kat_proto::etcdserverpb as pb;
 
-/// Longer keys are cut.
+/// Keys in the load statistics are truncated to this many bytes.
 pub(super) const KEY_BYTES_MAX: usize = 256;
 
-/// The operation of watchers.
+/// The operation name under which watchers are counted.
 pub(crate) const WATCH: &str = "watch";
-/// The operations that may store values.
+/// The names of the operations that may store values.
 pub(super) const STORES: [&str; 2] = ["put", "txn"];
 
-/// One key, or all keys with a prefix.
+/// The keys that a call accesses: one key, or all keys with a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(super) key: Bytes,
@@ -21,12 +21,12 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// One key.
+    /// Returns the target for a single key, truncated to `KEY_BYTES_MAX`.
     pub(crate) fn key(key: &Bytes) -> Target {
         Target { key: key.slice(..key.len().min(KEY_BYTES_MAX)), is_prefix: false }
     }
 
-    /// The longest prefix that covers a range, which has etcd's two fields.
+    /// Returns the single key or the longest prefix that covers the etcd range from `key` to `end`.
     pub(crate) fn range(key: &Bytes, end: &[u8]) -> Target {
         if end == [0] {
             return Target { key: Bytes::new(), is_prefix: true };
@@ -42,7 +42,7 @@ impl Target {
         Target { key: key.slice(..len.min(KEY_BYTES_MAX)), is_prefix: true }
     }
 
-    /// The prefix under which it is counted.
+    /// Returns the prefix under which the load statistics group this target.
     pub(super) fn group(&self) -> &[u8] {
         let group = group_of(&self.key);
         if !self.is_prefix || self.key.ends_with(b"/") || group.len() == self.key.len() {
@@ -54,7 +54,7 @@ impl Target {
     }
 }
 
-/// An operation, and its keys if it has any.
+/// The operation name and the keys, if any, under which the load statistics count a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Subject {
     pub(super) op: &'static str,
@@ -62,24 +62,24 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    /// A call that names no key.
+    /// Returns the subject of a call that names no key.
     pub(crate) fn named(op: &'static str) -> Subject {
         Subject { op, target: None }
     }
 
-    /// An operation on a range, which has etcd's two fields.
+    /// Returns the subject of an operation on the etcd range from `key` to `end`.
     pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> Subject {
         Subject { op, target: Some(Target::range(key, end)) }
     }
 
-    /// A call of a lock or an election, which keeps a queue of keys below a name.
+    /// Returns the subject of a lock or election call, whose keys are under the prefix `name/`.
     pub(crate) fn queue(op: &'static str, name: &[u8]) -> Subject {
         let name = &name[..name.len().min(KEY_BYTES_MAX - 1)];
         let target = Target { key: [name, &b"/"[..]].concat().into(), is_prefix: true };
         Subject { op, target: Some(target) }
     }
 
-    /// A range.
+    /// Returns the subject of a Range request, whose operation is `get`, `count` or `list`.
     pub(crate) fn range(range: &pb::RangeRequest) -> Subject {
         let op = match (range.range_end.is_empty(), range.count_only) {
             (true, _) => "get",
@@ -89,7 +89,7 @@ impl Subject {
         Subject::new(op, &range.key, &range.range_end)
     }
 
-    /// A branch of a txn, which counts as its costliest part.
+    /// Returns the subject of a txn branch, which is counted as its costliest compare or operation.
     pub(crate) fn branch(part: Option<Heaviest<'_>>) -> Subject {
         part.map_or(Subject::named("txn"), |part| Subject::new(part.op, part.key, part.end))
     }

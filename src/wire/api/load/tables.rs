@@ -1,8 +1,8 @@
-//! [`Tables`]: the counts of a period by client and prefix, by key and by watch, in bounded memory.
+//! [`Tables`]: the load of a period by client and prefix, by key and by watch, in bounded memory.
 //!
-//! A table counts exactly up to `KEPT` entries. After that a call adds an entry only by chance, in
-//! proportion to its work, and the entries that exist go on counting ("sample and hold"). So a
-//! heavy client or key gets an entry at once, and a million light ones cost little.
+//! A table counts exactly up to `KEPT` entries. After that a call adds an entry only with a
+//! probability proportional to its CPU time (work), and existing entries keep counting ("sample and
+//! hold"). So a heavy client or key gets an entry at once, and a million light ones cost little.
 //!
 //! A call that gets no entry for its pair of client and prefix counts for each of the two alone.
 //! So a client with a million prefixes is found, and so is a prefix with a million clients.
@@ -13,23 +13,25 @@ use ahash::AHashMap;
 
 use super::counts::{Client, Counts};
 
-/// The entries that a table adds without sampling, and keeps when it is pruned.
+/// The number of entries that a table adds without sampling, and keeps when it is pruned.
 pub(super) const KEPT: usize = 256;
-/// The entries at which the tables of a thread are merged into those of the member.
+/// The number of entries at which a thread's tables are merged into the member's tables.
 const FULL: usize = 2 * KEPT;
-/// A call with this much work always gets an entry; that of a get is a hundredth.
+/// A call with this much CPU time, in nanoseconds, always gets an entry. A get uses a hundredth of
+/// it.
 const CERTAIN_WORK: u64 = 1 << 21;
 
-/// A call, or a response of a stream, as the tables take it.
+/// One call, or one response of a stream, as the input to the load tables.
 pub(super) struct Record<'a> {
     pub(super) client: &'a Client,
     pub(super) port: u16,
     pub(super) op: &'static str,
-    /// The prefix under which it is counted, and its own key; none for leases and the like.
+    /// The prefix under which the call is counted, and its exact key; `None` for calls without
+    /// keys, such as lease calls.
     pub(super) group: Option<&'a [u8]>,
     pub(super) key: Option<&'a [u8]>,
     pub(super) is_prefix: bool,
-    /// Its figures without latencies, which would allocate.
+    /// The call's statistics without latencies, which would allocate.
     pub(super) counts: &'a Counts,
     pub(super) micros: Option<u64>,
 }
@@ -37,13 +39,13 @@ pub(super) struct Record<'a> {
 /// Keyed hashes of the parts of a record. An entry is identified by its hash alone.
 #[derive(Clone, Copy)]
 pub(super) struct Hashes {
-    /// Of the client; of the operation and the prefix; of the operation and the key.
+    /// The hashes of the client, of the operation and prefix, and of the operation and key.
     pub(super) client: u64,
     pub(super) group: u64,
     pub(super) key: u64,
 }
 
-/// Calls that are counted together.
+/// One row of a load table: a group of calls that are counted together.
 #[derive(Clone)]
 pub(super) struct Entry {
     id: u64,
@@ -52,11 +54,11 @@ pub(super) struct Entry {
     /// The prefix or key.
     pub(super) key: Option<Box<[u8]>>,
     pub(super) is_prefix: bool,
-    /// The client and its connection. If there are several: the one that causes most of the work,
-    /// or any if none does (the majority vote of Boyer and Moore).
+    /// The client and the port of its connection. Among several, the one that causes most of the
+    /// CPU time, or any if none does (the majority vote of Boyer and Moore).
     pub(super) client: Client,
     pub(super) port: u16,
-    /// By how much work they lead.
+    /// The lead of `client` and of `port` in the majority vote, in nanoseconds of CPU time.
     client_lead: u64,
     port_lead: u64,
     pub(super) counts: Counts,
@@ -85,7 +87,7 @@ impl Entry {
         }
     }
 
-    /// Makes its work count only in part.
+    /// Scales the entry's CPU time to `percent` percent.
     fn scale(mut self, percent: u64) -> Entry {
         for work in [&mut self.counts.work, &mut self.client_lead, &mut self.port_lead] {
             *work = work.saturating_mul(percent) / 100;
@@ -94,14 +96,15 @@ impl Entry {
     }
 }
 
-/// Counts a vote against the leader; returns whether the lead has changed hands.
+/// Counts `work` against the lead of the majority vote's candidate; returns whether the challenger
+/// now leads.
 fn outvotes(lead: &mut u64, work: u64) -> bool {
     let wins = work > *lead;
     *lead = lead.abs_diff(work);
     wins
 }
 
-/// Entries by their ids.
+/// A bounded table of load entries, indexed by ID.
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) entries: Vec<Entry>,
@@ -155,7 +158,7 @@ impl Table {
         other.entries.into_iter().for_each(|entry| self.add(entry));
     }
 
-    /// Keeps the heaviest entries, and returns the others.
+    /// Keeps the `KEPT` entries with the most CPU time, and returns the removed entries.
     fn prune(&mut self) -> Vec<Entry> {
         if self.entries.len() <= KEPT {
             return Vec::new();
@@ -169,7 +172,7 @@ impl Table {
     }
 }
 
-/// A record on its way through the tables.
+/// A record with its hashes and the random generator, as they are passed to each table.
 struct Counting<'a> {
     record: &'a Record<'a>,
     hashes: Hashes,
@@ -188,20 +191,20 @@ impl Dice {
     }
 }
 
-/// The counts of a period.
+/// The load tables of one period.
 #[derive(Default)]
 pub(super) struct Tables {
-    /// By client, operation and prefix.
+    /// The calls by client, operation and prefix.
     pub(super) pairs: Table,
     /// The calls that are not in `pairs`, by client and operation.
     pub(super) clients: Table,
-    /// The same calls by operation and prefix.
+    /// The calls that are not in `pairs`, by operation and prefix.
     pub(super) prefixes: Table,
-    /// By operation and key, without watches.
+    /// The calls by operation and key, without watches.
     pub(super) keys: Table,
-    /// By client and watched range.
+    /// The watches by client and watched range.
     pub(super) watches: Table,
-    /// The work of all calls, also of those that were left out.
+    /// The CPU time of all calls, in nanoseconds, including the calls that sampling left out.
     pub(super) work: u64,
 }
 
@@ -248,7 +251,7 @@ impl Tables {
         }
     }
 
-    /// A copy whose work counts only in part.
+    /// Returns a copy whose CPU times are scaled to `percent` percent.
     pub(super) fn scaled(&self, percent: u64) -> Tables {
         let [pairs, clients, prefixes, keys, watches] = self.all().map(|table| Table {
             entries: table.entries.iter().map(|entry| entry.clone().scale(percent)).collect(),

@@ -1,8 +1,9 @@
-//! [`Tally`]: one call on its way into the [`Load`]; [`SharedTally`] for a call that tonic serves.
+//! [`Tally`]: records one call in the [`Load`] statistics; [`SharedTally`] for a call that tonic
+//! serves.
 //!
-//! A tally is counted when it is dropped. So a call also counts if its client has cancelled it or
-//! its deadline has passed, as many do on an overloaded member. Whenever something is counted, it
-//! takes the work that the meter of its connection has measured since the last time.
+//! A tally is counted at the latest when it is dropped. So a call also counts if its client has
+//! cancelled it or its deadline has passed, as many do on an overloaded member. Each record is
+//! charged the CPU time that its connection's meter has measured since the previous record.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -19,32 +20,33 @@ use super::window::{self, Load};
 use crate::api::client::{ClientInfo, Source, VerifiedUser};
 use kat_core::replica::Meter;
 
-/// Longer names of clients are cut.
+/// Client names in the load statistics are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// A response is sent after it is counted. So it pays a little ahead, in nanoseconds: this, and one
-/// for every few bytes. The connection gets that back from its next measured work.
+/// The CPU time, in nanoseconds, that a response is charged in advance, because it is sent after it
+/// is counted. Every `AHEAD_BYTES` bytes add a nanosecond. The advance is deducted from the
+/// connection's next measured time.
 const AHEAD: u64 = 1000;
 const AHEAD_BYTES: u64 = 4;
-/// The price of accepting and closing a connection, which no call could take.
+/// The CPU time, in nanoseconds, of accepting and closing a connection, which no call measures.
 const CONNECTION: u64 = 100_000;
-/// Work without a response of its own is counted from so many nanoseconds on: that of an open
-/// stream, and that of a connection.
+/// The threshold, in nanoseconds, from which an open stream's CPU time is recorded without a
+/// response. `CONNECTION_REST_MIN` is the threshold for a connection.
 const STREAM_REST_MIN: u64 = 200_000;
 const CONNECTION_REST_MIN: u64 = 20_000_000;
 
-/// What the calls of one connection share.
+/// The load accounting that the calls of one connection share: the client's identity and CPU meter.
 pub(crate) struct Account {
     load: Arc<Load>,
     meter: Meter,
     paid_ahead: AtomicU64,
-    /// The client, unless a call has the token of a user.
+    /// The client under which calls are counted, unless a call has the token of a user.
     client: Client,
     port: u16,
 }
 
 impl Account {
-    /// The account of the connection that the current meter measures.
+    /// Creates the account of the connection that the current task's CPU meter measures.
     pub(crate) fn new(load: Arc<Load>, info: &ClientInfo) -> Account {
         let address = match (info.source, info.remote) {
             (Source::Agent, _) => Address::InProcess,
@@ -58,7 +60,8 @@ impl Account {
         Account { load, meter, paid_ahead: 0.into(), client, port }
     }
 
-    /// Counts the work that no call has taken, such as that of `/metrics` or of cancelled calls.
+    /// Records the CPU time that no call was charged, such as that of `/metrics` or of cancelled
+    /// calls.
     pub(crate) fn count_rest(&self) {
         if self.meter.nanos() >= CONNECTION_REST_MIN {
             let (subject, counts) = (Subject::named("other"), Counts::default());
@@ -98,7 +101,7 @@ impl Drop for Account {
     }
 }
 
-/// The name of a client as it is kept.
+/// Truncates a client name to `NAME_BYTES_MAX` bytes; `None` if the name is empty.
 fn name(whole: &Arc<str>) -> Option<Arc<str>> {
     if whole.len() <= NAME_BYTES_MAX {
         return (!whole.is_empty()).then(|| Arc::clone(whole));
@@ -107,21 +110,21 @@ fn name(whole: &Arc<str>) -> Option<Arc<str>> {
     Some(whole[..end].into())
 }
 
-/// One call. The account is borrowed or shared.
+/// Records one call in the load statistics. The connection's account is borrowed or shared.
 pub(crate) struct Tally<A: Deref<Target = Account>> {
     account: A,
     user: Option<VerifiedUser>,
     began: Instant,
-    /// Set when the call has been counted.
+    /// The call's duration, set once the call has been counted.
     took: Option<Duration>,
-    /// Its operation and its keys.
+    /// The call's operation and keys.
     pub(crate) subject: Subject,
-    /// The bytes of its request.
+    /// The size of the call's request, in bytes.
     pub(crate) bytes_in: usize,
 }
 
 impl<A: Deref<Target = Account>> Tally<A> {
-    /// A call of a method, which has a user if it has a token.
+    /// Creates the tally of a call of `method`. `user` is set if the call has a token.
     pub(crate) fn new(
         account: A,
         user: Option<VerifiedUser>,
@@ -131,8 +134,8 @@ impl<A: Deref<Target = Account>> Tally<A> {
         Tally { account, user, began, took: None, subject: Subject::named(method), bytes_in: 0 }
     }
 
-    /// Counts the call with a response of this size, unless it has been counted. Returns how long
-    /// it took.
+    /// Counts the call with a response of `bytes_out` bytes, unless it has already been counted.
+    /// Returns the call's duration.
     pub(crate) fn finish(&mut self, bytes_out: usize) -> Duration {
         if let Some(took) = self.took {
             return took;
@@ -150,7 +153,8 @@ impl<A: Deref<Target = Account>> Tally<A> {
         SharedTally::new(Tally { account, user, began, took, subject, bytes_in: 0 })
     }
 
-    /// The prefix and the client of the call, and those of the busiest load, for the log.
+    /// Returns the call's key prefix and client, and the busiest prefix and client, for a slow-call
+    /// warning.
     pub(crate) fn names(&self) -> Names {
         let prefix = self.subject.target.as_ref().map(|target| window::text(target.group()));
         let client = self.user().unwrap_or_else(|| self.account.client.clone()).to_string();
@@ -179,11 +183,11 @@ impl<A: Deref<Target = Account>> Drop for Tally<A> {
     }
 }
 
-/// What a warning about a slow call names.
+/// The key prefix and client that a warning about a slow call reports.
 pub(crate) struct Names {
     pub(crate) prefix: String,
     pub(crate) client: String,
-    /// A slow call often waits for the calls of another client.
+    /// The busiest prefix and client, because a slow call often waits for another client's calls.
     pub(crate) busiest: window::Busiest,
 }
 
@@ -198,7 +202,8 @@ impl SharedTally {
         SharedTally(Some(Arc::new(Mutex::new(tally))))
     }
 
-    /// The tally of a stream in both directions, whose service counts each message instead.
+    /// Returns the tally of a bidirectional stream. The stream itself is not counted as a call: its
+    /// service counts each message instead.
     pub(crate) fn of_stream<T>(request: &tonic::Request<T>) -> SharedTally {
         let shared = SharedTally::of(request);
         shared.with(|tally| tally.took = Some(Duration::ZERO));
@@ -210,7 +215,8 @@ impl SharedTally {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
-    /// Leaves a call and its work out of the load, so that `top` does not list itself.
+    /// Excludes a call and its CPU time from the load statistics, so that `top` does not list
+    /// itself.
     pub(crate) fn leave_out(&self) {
         self.with(|tally| {
             tally.account.meter.take(Instant::now());
@@ -218,7 +224,7 @@ impl SharedTally {
         });
     }
 
-    /// Notes what a request asks for, and returns its tally.
+    /// Records a request's operation, keys and size in its tally, and returns the tally.
     pub(crate) fn describe<T: prost::Message>(
         request: &tonic::Request<T>,
         subject: impl FnOnce(&T) -> Subject,
@@ -242,7 +248,8 @@ impl SharedTally {
         self.with(|tally| tally.record(&tally.subject, counts, None, Instant::now()));
     }
 
-    /// Counts work for which a stream has nothing to send, such as history without a wanted event.
+    /// Records the CPU time of a stream that has nothing to send, such as a scan of history without
+    /// a matching event.
     pub(crate) fn count_rest(&self) {
         if self.with(|tally| tally.account.meter.nanos()) >= Some(STREAM_REST_MIN) {
             self.count_sent(0);
@@ -256,7 +263,8 @@ impl SharedTally {
         self.with(|tally| tally.record(&tally.subject, counts, took, now));
     }
 
-    /// Counts a new watcher, or its events. It is the subject of its stream until the next one.
+    /// Counts a new watcher, or its events. The stream's further load is attributed to that watcher
+    /// until another one is counted.
     pub(crate) fn count_watch(&self, subject: Subject, counts: Counts) {
         self.with(|tally| {
             tally.record(&subject, counts, None, Instant::now());

@@ -1,8 +1,8 @@
 //! [`Load`]: the calls that a member has served in the last minute.
 //!
-//! Each thread counts in tables of its own. It merges them into the step of five seconds that they
-//! belong to at its first call after that step, or when one is full. A reader does so for all
-//! threads first. So there is no timer, and an idle member does nothing.
+//! Each thread counts in its own tables. It merges them into their five-second interval (a step) at
+//! its first call after that step, or when a table is full. A reader first merges the tables of all
+//! threads. So there is no timer, and an idle member does nothing.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,17 +18,17 @@ use super::tables::{Dice, Entry, Hashes, Record, Table, Tables};
 use kat_core::store::key_text;
 
 const STEP_SECONDS: u64 = 5;
-/// The percentage with which the work of each step counts, the newest first. It halves every ten
-/// seconds, so that a new load soon ranks above one that has ended.
+/// The weight of each step's CPU time, in percent, the newest step first. The weight halves every
+/// ten seconds, so that a new load soon ranks above one that has ended.
 const WEIGHTS: [u64; 12] = [100, 71, 50, 35, 25, 18, 13, 9, 6, 4, 3, 2];
 const STEPS: u64 = WEIGHTS.len() as u64;
-/// The steps that count as now: between 10 and 15 seconds.
+/// The number of five-second steps that count as recent load: between 10 and 15 seconds.
 const RECENT_STEPS: u64 = 3;
 
-/// More threads than this share their tables.
+/// The number of per-thread table sets. If there are more threads, some share a set.
 const SHARDS: usize = 16;
 
-/// How long the log repeats which load is the busiest.
+/// How long the busiest prefix and client are cached for slow-call warnings.
 const BUSIEST_LASTS: Duration = Duration::from_secs(1);
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
@@ -37,17 +37,18 @@ thread_local! {
     static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS;
 }
 
-/// The load of one member.
+/// The load statistics of the calls that one member has served in the last minute.
 pub struct Load {
     began: Instant,
     hasher: RandomState,
     shards: Vec<Shard>,
-    /// The last steps by their numbers. A thread that holds this lock takes none of a shard.
+    /// The tables of the last five-second steps, by step number. A thread that holds this lock must
+    /// not lock a shard.
     steps: Mutex<BTreeMap<u64, Tables>>,
     busiest: Mutex<Option<(Instant, Option<Busiest>)>>,
 }
 
-/// Aligned, so that threads share no cache line.
+/// One thread's tables, aligned so that threads share no cache line.
 #[repr(align(128))]
 struct Shard(Mutex<Current>);
 
@@ -59,27 +60,27 @@ struct Current {
     dice: Dice,
 }
 
-/// What the rows of `top` are.
+/// The grouping of the rows of `kat-agent top`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum By {
-    /// A prefix and an operation.
+    /// One row per prefix and operation.
     #[default]
     Prefix,
-    /// A client.
+    /// One row per client.
     Client,
-    /// A key or range, and an operation.
+    /// One row per key or range, and operation.
     Key,
-    /// A client and a range that it watches.
+    /// One row per client and watched range.
     Watch,
 }
 
-/// The counts of one member. Several entries may belong to one row of `top`.
+/// The load statistics of one member. Several entries may belong to one row of `top`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// The length of the period: a minute at most.
+    /// The length of the reported period, in seconds: a minute at most.
     pub seconds: f64,
-    /// The work of all calls. Here and in the entries, older work counts less.
+    /// The CPU time of all calls, in nanoseconds. Here and in the entries, older calls weigh less.
     pub work: u64,
     /// Whether calls were left out, so that the counts are lower bounds.
     pub is_estimate: bool,
@@ -87,36 +88,36 @@ pub struct LoadReport {
     pub entries: Vec<LoadEntry>,
 }
 
-/// Calls that were counted together.
+/// One entry of a load report: a group of calls that were counted together.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LoadEntry {
     /// The operation, such as `list` or `LeaseGrant`.
     pub op: String,
     /// The prefix or key as text; none if the calls have no keys, or too many prefixes.
     pub key: Option<String>,
-    /// Whether it stands for all keys that begin so.
+    /// Whether `key` is a prefix instead of a single key.
     pub is_prefix: bool,
-    /// The client with most of the work.
+    /// The client that caused most of the entry's CPU time.
     pub client: Client,
-    /// The port of one of its busy connections, or zero.
+    /// The port of one of that client's busy connections, or zero.
     pub port: u16,
-    /// The figures.
+    /// The summed statistics of the entry's calls.
     pub counts: Counts,
 }
 
-/// The client that writes most.
+/// The client that has written the most bytes under a key prefix in the last minute.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Writer {
-    /// The prefix that it writes to, as text.
+    /// The prefix that the client writes to, as text.
     pub prefix: String,
-    /// Its name and address, as text.
+    /// The client's name and address, as text.
     pub client: String,
-    /// The bytes of its puts and txns there.
+    /// The request bytes per second of the client's puts and txns under the prefix.
     pub bytes_per_second: u64,
 }
 
-/// The load with the most work in the last seconds, as text.
+/// The prefix and client with the most CPU time in the last seconds, as text.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Busiest {
     pub(crate) prefix: String,
@@ -159,7 +160,8 @@ impl Load {
         Some(Writer { prefix, client, bytes_per_second: bytes / self.period(now).as_secs() })
     }
 
-    /// Returns the load with the most work in the last seconds. The log asks for each slow call.
+    /// Returns the prefix and client with the most CPU time in the last seconds. The result is
+    /// cached, because each slow-call warning needs it.
     pub(crate) fn busiest(&self) -> Option<Busiest> {
         let (now, mut known) = (Instant::now(), self.busiest.lock());
         if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_LASTS <= now) {
@@ -215,7 +217,8 @@ impl Load {
         }
     }
 
-    /// Returns the prefix and the client with the largest sum of a figure in the last steps.
+    /// Returns the prefix and client with the largest sum of `figure` in the last `count` steps,
+    /// and that sum.
     fn largest(
         &self,
         now: Instant,
@@ -264,7 +267,7 @@ impl Load {
         now.saturating_duration_since(self.began).as_secs() / STEP_SECONDS
     }
 
-    /// The first of the last `count` steps.
+    /// Returns the number of the oldest of the last `count` steps.
     fn first_step(&self, now: Instant, count: u64) -> u64 {
         (self.step(now) + 1).saturating_sub(count)
     }
@@ -276,7 +279,7 @@ impl Load {
     }
 }
 
-/// A key as text, which shows whether it may have been cut.
+/// Formats a key as text, and appends `...` if the key may have been truncated.
 pub(super) fn text(key: &[u8]) -> String {
     key_text(key) + if key.len() < KEY_BYTES_MAX { "" } else { "..." }
 }
