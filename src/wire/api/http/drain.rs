@@ -15,13 +15,13 @@ use tokio::runtime::Handle;
 
 use crate::api::grpc::inbound::Inbound;
 
-/// The most that is read of the rest of a body.
+/// The maximum number of bytes that are drained from a refused request's body.
 const BYTES_MAX: usize = 8 << 20;
 
-/// How long a client may take to send it.
+/// How long a client may take to send the rest of a refused request's body.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A body whose rest is read when this is dropped.
+/// A request body whose unread rest is drained when the body is dropped.
 pub(crate) struct Drained(Option<Inbound>);
 
 impl Drained {

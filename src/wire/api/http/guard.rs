@@ -19,13 +19,14 @@ use crate::api::access::{Access, FOREIGN, without_port};
 use crate::api::member::Member;
 use crate::net::respond::refuse;
 
-/// The member whose routes are served.
+/// The axum state extractor for the member whose routes are served.
 pub(crate) type Here = State<Arc<Member>>;
 
-/// The error for a request that a web page from another machine may have sent.
+/// Returns the error response if a web page on another host may have sent the request; otherwise
+/// `None`.
 fn refusal(access: &Access, request: &Request) -> Option<Response> {
     let headers = request.headers();
-    // A proxy in front of this server may have checked the other one.
+    // With two `Host` headers, a proxy in front of this server may have checked the other one.
     if headers.get_all(HOST).iter().nth(1).is_some() {
         return Some(refuse(StatusCode::BAD_REQUEST, "the request has more than one Host header"));
     }
@@ -91,8 +92,8 @@ pub(crate) async fn admit_probe(State(member): Here, request: Request, next: Nex
     }
 }
 
-/// Checks a request of another member. Such a request names an address, or a host in the
-/// list of members. That of a web page has an origin, or names the host of that page.
+/// Checks a request on the peer port. A member's request names an IP address, or a host in the
+/// member list. A web page's request has an origin, or names the host of that page.
 pub(crate) async fn admit_member(State(member): Here, request: Request, next: Next) -> Response {
     let headers = request.headers();
     let has_origin = headers.contains_key(ORIGIN);

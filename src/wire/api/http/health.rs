@@ -15,7 +15,8 @@ use kat_core::replica::Doubt;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::MemberId;
 
-/// How long a pod waits for stock members to resolve its name. CoreDNS keeps an answer for 30 s.
+/// How long a pod waits for stock etcd members to resolve its name. CoreDNS caches an answer for 30
+/// s.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(40);
 
 /// The route `/health`: one result for all checks.
@@ -64,13 +65,15 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     read.err().map(|error| format!("RANGE ERROR:{}", error.message()))
 }
 
-/// Tells whether clients should use another member, because this one would give wrong answers. A
-/// member with a damaged file gives none, and stays ready.
+/// Whether clients should use another member, because this member's store differs from the
+/// majority's and would give wrong answers. A member with a damaged file gives no wrong answers,
+/// and stays ready.
 fn is_avoided(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
 }
 
-/// Checks that the others reach a pod. Its roll-out stops another member once it is ready.
+/// Checks that the other members can reach this pod, because a rolling update stops the next member
+/// once this pod is ready.
 ///
 /// - Stock etcd does not delay that stop until the others reach each other, and two new pods that
 ///   have each other's old address are no quorum.
@@ -112,7 +115,7 @@ async fn read(member: &Member, is_serializable: bool) -> Result<(), Status> {
     Ok(())
 }
 
-/// The single checks, in the order of the response.
+/// A named check of `/livez` or `/readyz`. The variants are in the order of the response.
 #[derive(Clone, Copy)]
 enum Check {
     DataCorruption,

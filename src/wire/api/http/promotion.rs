@@ -12,7 +12,7 @@ use crate::api::status;
 use crate::net::respond::{JSON, refuse, respond};
 use crate::transport::encode_members;
 
-/// Promotes a learner for the client whose token the headers have.
+/// Promotes a learner, on behalf of the client whose token is in the headers.
 pub(crate) async fn promote(
     State(member): Here,
     Path(id): Path<String>,
@@ -28,7 +28,7 @@ pub(crate) async fn promote(
     }
 }
 
-/// The HTTP status by which other members tell what they should try again.
+/// Maps a failed promotion to the HTTP status from which other members decide whether to retry.
 fn code(why: &Status) -> StatusCode {
     let is = |refusal: status::Refusal| why.message() == refusal.text();
     if is(status::MEMBER_NOT_FOUND) {

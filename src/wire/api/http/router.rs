@@ -75,8 +75,8 @@ impl Routes {
     }
 }
 
-/// The same URI if its path has empty parts, without them: clients join
-/// `http://localhost:2379/` and `/version`.
+/// Removes the empty segments from a URI's path; `None` if it has none. They occur when clients
+/// join `http://localhost:2379/` and `/version`.
 fn without_empty_parts(uri: &Uri) -> Option<Uri> {
     if !uri.path().contains("//") {
         return None;
@@ -104,7 +104,7 @@ fn client_port(member: Arc<Member>) -> Router {
         .with_state(member)
 }
 
-/// The routes of the metrics listener, and `more` routes of the program.
+/// Returns the router of the metrics listener, with the program's additional routes `more`.
 pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
     routes()
         .with_state(Arc::clone(&member))
@@ -113,7 +113,7 @@ pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
         .layer(middleware::from_fn_with_state(member, guard::admit_probe))
 }
 
-/// The routes for other members, and `more` routes of the program.
+/// Returns the router of the peer port, with the program's additional routes `more`.
 pub(crate) fn for_members(member: Arc<Member>, more: Router) -> Router {
     let promotion = Router::new()
         .route("/members/promote/{id}", post(promotion::promote))
@@ -173,7 +173,7 @@ async fn variables(State(member): Here, method: Method) -> Response {
 }
 
 async fn metrics(State(member): Here, request: Request) -> Response {
-    // This route asks for no user, but only an administrator may learn the names of keys.
+    // This route needs no login, but only an administrator may learn the names of keys.
     let credentials = Credentials::read(request.headers(), request.extensions());
     // A listener for metrics may admit callers that no listener for clients does.
     let is_client =

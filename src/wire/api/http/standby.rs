@@ -1,7 +1,7 @@
 //! The routes on the client and metrics ports of a member that is closed for a repair.
 //!
-//! The checks that supervisors use for liveness pass, so that none kills a repair that is not
-//! stuck. A gRPC call fails with `Unavailable`, and any other request with 503.
+//! Liveness checks pass, so that no supervisor kills a repair that is making progress. A gRPC call
+//! fails with `Unavailable`, and any other request with 503.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ use crate::transport::UNDER_REPAIR;
 use kat_core::refusals::NOT_SERVING_YET;
 use kat_upkeep::Beacon;
 
-/// Returns the routes. `metrics` returns the text of `/metrics`.
+/// Returns the routes of a member that is closed for a repair. `metrics` returns the text of
+/// `/metrics`.
 pub fn standby_routes(
     beacon: Arc<Beacon>,
     metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
@@ -32,7 +33,7 @@ pub fn standby_routes(
     };
     let ready = || get(async move || unavailable(&format!("[-]repair failed: {UNDER_REPAIR}")));
     let health = async move |State(beacon): State<Arc<Beacon>>, uri: Uri| {
-        // kubeadm's liveness probe before `/livez`.
+        // kubeadm used this query as its liveness probe before `/livez` existed.
         let mut query = uri.query().unwrap_or_default().split('&');
         if query.any(|it| it == "serializable=true") && !beacon.is_stuck() {
             return respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":"REPAIR"}"#);
