@@ -28,7 +28,8 @@ const REFRESH_EVERY: Duration = Duration::from_millis(700);
 /// How long a proxy that stops tries to remove its key, which otherwise expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The address of a proxy, and those of the proxies that have registered beside it.
+/// The member list that a gRPC proxy advertises: its own URL, and those of other registered
+/// proxies.
 pub struct Advertised {
     url: String,
     /// The name of this machine.
@@ -37,7 +38,7 @@ pub struct Advertised {
     registered: Mutex<Vec<pb::Member>>,
 }
 
-/// The keys under which proxies register.
+/// The key prefix under which proxies register, and the TTL of their leases.
 pub struct Registry {
     pub prefix: String,
     pub ttl_seconds: i64,

@@ -1,4 +1,5 @@
-//! [`serve_proxy`]: serves clients with the members of a cluster elsewhere: `etcd grpc-proxy`.
+//! [`serve_proxy`]: the server of `etcd grpc-proxy`, which forwards client calls to a remote
+//! cluster.
 //!
 //! Calls and their responses pass through as they are, with their metadata. So the members
 //! check users and permissions, and nothing is kept here between two calls. Only the member list
@@ -25,23 +26,24 @@ use crate::net::tls::ClientTls;
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 
-/// Where a proxy finds the members.
+/// The cluster to which a gRPC proxy forwards calls.
 #[derive(Clone, Debug)]
 pub struct Upstream {
     /// The client URLs of members; at least one.
     pub endpoints: Vec<String>,
-    /// For members with `https` URLs.
+    /// The TLS settings for members with `https` URLs.
     pub tls: Option<ClientTls>,
-    /// How often the cluster is asked for its members. `None`: the endpoints stay.
+    /// How often the endpoints are refreshed from the cluster's member list; `None` keeps them
+    /// fixed.
     pub update_every: Option<Duration>,
 }
 
-/// Serves clients on a listener until `stop`.
+/// Runs a gRPC proxy on a listener until `stop`.
 pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: CancellationToken) {
     serve_proxy_as(listener, upstream, None, stop).await;
 }
 
-/// The same; with `advertised`, the member list names proxies instead of members.
+/// Like `serve_proxy`. With `advertised`, the member list names proxies instead of members.
 pub fn serve_proxy_as(
     listener: Listener,
     upstream: Upstream,
