@@ -1,14 +1,14 @@
 //! [`Jwt`]: issues and verifies signed tokens (JSON Web Tokens).
 //!
-//! Tokens are not stored: any member with the keys can verify them until they expire, and
-//! so can a stock etcd. A token has the auth revision at which it was issued; once the
-//! accounts have changed, it gives no access to keys.
+//! Tokens are not stored: any member with the keys can verify them until they expire, and so can a
+//! stock etcd. A token has the auth revision at which it was issued; once users or roles have
+//! changed, it gives no access to keys.
 //!
-//! Tokens of this server also have a claim with a mark of the password, which stock etcd
-//! ignores. If the password has changed, the token can no longer be used for
+//! Tokens of this server also have a claim with a fingerprint of the password (its mark), which
+//! stock etcd ignores. If the password has changed, the token can no longer be used for
 //! administration.
 //!
-//! Verified tokens are remembered, because verifying takes long.
+//! Verified tokens are cached, because verifying a signature is slow.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,10 +23,10 @@ use sha2::{Digest as _, Sha256};
 
 use crate::api::tokens::keys::{BadKeys, Keys, Unsigned};
 
-/// Tokens that are remembered. At this number all are forgotten, and verified again.
+/// The maximum number of cached tokens. At this number the cache is cleared.
 const REMEMBERED_MAX: usize = 1024;
 
-/// The claim with the mark of the password, and the length of a mark.
+/// The name of the claim with the password's fingerprint, and the fingerprint's length in bytes.
 const PASSWORD: &str = "password";
 const MARK_BYTES: usize = 12;
 
@@ -50,17 +50,17 @@ pub struct Jwt {
 /// The content of a valid token.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct TokenContent {
-    /// The user.
+    /// The name of the user to whom the token was issued.
     pub(crate) user: String,
-    /// The auth revision at which it was issued.
+    /// The auth revision at which the token was issued.
     pub(crate) auth_revision: u64,
-    /// The mark of the password that it was issued for (see `mark`); tokens of stock etcd
-    /// have none.
+    /// The fingerprint of the password for which the token was issued (see `mark`); tokens of stock
+    /// etcd have none.
     pub(crate) password: Option<String>,
 }
 
-/// A mark that changes with the password and does not reveal it: a part of the hash of its
-/// salted hash.
+/// Returns a fingerprint that changes with the password and does not reveal it: the truncated
+/// SHA-256 of the password's salted hash.
 pub(crate) fn mark(password_hash: &[u8]) -> String {
     BASE64.encode(&Sha256::digest(password_hash)[..MARK_BYTES])
 }
@@ -69,7 +69,7 @@ pub(crate) fn mark(password_hash: &[u8]) -> String {
 #[derive(Clone, Debug, PartialEq)]
 struct Claims {
     known: TokenContent,
-    /// When the token begins and ends to be valid, in seconds since 1970.
+    /// The start and end of the token's validity, in seconds since 1970.
     not_before: Option<f64>,
     expires: Option<f64>,
 }
@@ -82,8 +82,8 @@ impl fmt::Debug for Jwt {
 }
 
 impl Jwt {
-    /// Tokens of a method (such as `RS256`), with the content of its key files (empty, if
-    /// there is none), and their lifetime.
+    /// Creates a token issuer for a signing method such as `RS256`. `public` and `private` are the
+    /// contents of the key files, empty for a missing file. `ttl_nanos` is the tokens' lifetime.
     ///
     /// # Errors
     /// The method is unknown, or the keys are missing, of another kind, or do not match.
@@ -119,7 +119,7 @@ impl Jwt {
         remembered.get(token)?.valid_at(now_seconds())
     }
 
-    /// Verifies a token, and returns its content.
+    /// Verifies a token and returns its content; `None` if the token is invalid or has expired.
     pub(crate) fn verify(&self, token: &str) -> Option<TokenContent> {
         let claims = self.claims(token)?;
         let found = claims.valid_at(now_seconds())?;
@@ -161,8 +161,8 @@ impl Jwt {
 }
 
 impl Claims {
-    /// The content, if the token is valid at this time. There is no leeway for clocks that
-    /// differ.
+    /// Returns the token's content if it is valid at `now`, in seconds since 1970. There is no
+    /// leeway for clock skew.
     fn valid_at(&self, now: f64) -> Option<TokenContent> {
         let has_begun = self.not_before.is_none_or(|from| now >= from);
         let goes_on = self.expires.is_none_or(|until| now < until);

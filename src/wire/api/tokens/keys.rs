@@ -22,7 +22,7 @@ use rsa::{PrivateKey as RsaPrivateKey, PublicKey as RsaPublicKey, pkcs1v15, pss}
 
 use crate::net::tls::{certified_key, pem_blocks};
 
-/// Why keys cannot be used, with etcd's text.
+/// The error for JWT keys that cannot be used, with etcd's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadKeys(pub String);
@@ -73,7 +73,7 @@ impl Keys {
         (self.sign)(text)
     }
 
-    /// Whether a signature is that of a text.
+    /// Whether `signature` is a valid signature of `text`.
     pub(crate) fn verify(&self, text: &[u8], signature: &[u8]) -> bool {
         (self.verify)(text, signature)
     }
@@ -117,7 +117,7 @@ fn pair<Private, Public: PartialEq>(
     }
 }
 
-/// Signs with a private key, if there is one.
+/// Returns a signing function, which fails with `VerifyOnly` if there is no private key.
 fn signing<S: Send + Sync + 'static>(
     signer: Option<S>,
     sign: impl Fn(&S, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -186,7 +186,7 @@ impl RsaHash for Sha512 {}
 fn rs<D: RsaHash>(public: RsaPublicKey, private: Option<RsaPrivateKey>) -> Keys {
     let verifier = pkcs1v15::VerifyingKey::<D>::new(public);
     let signer = private.map(pkcs1v15::SigningKey::<D>::new);
-    // Random numbers hide the key from attackers who measure how long this takes.
+    // Random blinding hides the key from timing attacks.
     asymmetric(verifier, signer, |signer, text| signer.try_sign_with_rng(&mut SysRng, text))
 }
 
@@ -207,7 +207,7 @@ macro_rules! curve {
 
             use super::*;
 
-            /// Keys of this curve; `None` if they are of another one.
+            /// Reads the key files for this curve; `None` if the keys are for another curve.
             pub(crate) fn keys(
                 method: &str,
                 files: (&[u8], &[u8]),
@@ -244,7 +244,8 @@ curve!(p521, largest, "ES512");
 
 const ANOTHER_CURVE: &str = "another curve";
 
-/// Keys of another curve than the method's: they can neither sign nor verify.
+/// Returns the keys for a curve that does not match the signing method: they neither sign nor
+/// verify.
 fn unfit(is_private: bool) -> Keys {
     let sign = signing(is_private.then_some(()), |(), _| None);
     Keys { sign, verify: Box::new(|_, _| false) }
@@ -273,7 +274,7 @@ fn edwards(public: &[u8], private: &[u8]) -> Result<Keys, BadKeys> {
     Ok(asymmetric(public, private, Signer::<ed25519::Signature>::try_sign))
 }
 
-/// HMAC has one secret key, and no public key.
+/// Returns the keys of an HMAC method, which has one secret key and no public key.
 fn hs<M: Mac + KeyInit + Clone + Send + Sync + 'static>(secret: &[u8]) -> Result<Keys, BadKeys> {
     if secret.is_empty() {
         return Err(missing());
