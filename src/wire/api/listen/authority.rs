@@ -21,19 +21,19 @@ use crate::net::filter::Filter;
 
 /// The HTTP/2 preface.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The size of a frame's header: length, type, flags, stream.
+/// The size of an HTTP/2 frame header, in bytes: length, type, flags and stream ID.
 pub(crate) const HEAD_BYTES: usize = 9;
 /// The frame type HEADERS, which begins a request, and its flags.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const WITH_PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
-/// Larger frames are refused by h2.
+/// The maximum payload of a frame, in bytes; h2 refuses larger frames.
 const FRAME_BYTES_MAX: usize = 16_384;
-/// How much is read at once while requests are checked.
+/// The number of bytes that are read at a time while frames are being checked.
 const CHUNK_BYTES: usize = 4096;
 
-/// Replaces invalid values of `:authority`.
+/// A connection filter that replaces invalid `:authority` values in HTTP/2 requests.
 pub(crate) struct AuthorityRewriter {
     /// `None` once the first request had a valid `:authority`.
     checker: Option<Box<FrameChecker>>,
@@ -50,14 +50,14 @@ impl Default for AuthorityRewriter {
 struct FrameChecker {
     /// Received bytes of a frame that is not complete.
     received: BytesMut,
-    /// Checked bytes, for h2.
+    /// Checked bytes that are ready for h2 to read.
     ready: BytesMut,
     /// How many of the next bytes need no check.
     unchecked: usize,
     has_preface: bool,
-    /// The first `:authority` was not valid.
+    /// Whether the first `:authority` was invalid, so that all later ones are checked too.
     replaces: bool,
-    /// No further bytes need a check.
+    /// Whether checking has ended, so that further bytes pass unchanged.
     is_done: bool,
 }
 
@@ -82,7 +82,8 @@ impl FrameChecker {
         self.ready.extend_from_slice(&passed);
     }
 
-    /// Checks the next part; returns whether the received bytes may hold another one.
+    /// Processes the preface or the next frame; returns whether the received bytes may hold another
+    /// frame.
     fn step(&mut self) -> bool {
         if !self.has_preface {
             return self.skip_preface();
@@ -127,7 +128,7 @@ impl FrameChecker {
     }
 }
 
-/// A HEADERS frame with a valid `:authority`, if its own is not valid.
+/// Returns a HEADERS frame with its invalid `:authority` replaced; `None` if it needs no change.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let (mut begin, mut end) = (HEAD_BYTES, frame.len());
@@ -154,8 +155,8 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     Some(replaced)
 }
 
-/// Writes what a client has sent to the standard error if GODEBUG has `http2debug=2`, like
-/// Go's servers. etcd's own tests look for this line.
+/// Writes a request's `:authority` to standard error if `GODEBUG` has `http2debug=2`, as Go's
+/// servers do. etcd's own tests look for this line.
 fn show(authority: &[u8]) {
     static IS_ON: LazyLock<bool> = LazyLock::new(|| {
         let options = std::env::var("GODEBUG").unwrap_or_default();

@@ -52,36 +52,38 @@ use kat_core::replica::{Flow, Meter};
 use kat_core::tasks::boxed;
 use kat_net::io::AnyIo;
 
-/// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
+/// How long a client may take to send enough bytes to distinguish HTTP/2 from HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an HTTP/1.1 client may take until the end of the headers of its next request.
 /// Clients reuse connections after a pause: patroni sends a request every ten seconds.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Streams that a connection may have open, whatever the flag allows: a response that its
-/// client does not read takes up to 3 KiB, even without a body.
+/// The maximum number of open streams per connection, whatever the flag allows: a response that its
+/// client does not read uses up to 3 KiB, even without a body.
 const STREAMS_MAX: usize = 1 << 16;
 
 /// How long open requests may take to finish when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The streams of a connection without calls: an HTTP client has a few requests open at once.
+/// The maximum number of open streams on a connection without gRPC calls. An HTTP client has only a
+/// few requests open at once.
 const PAGE_STREAMS_MAX: usize = 16;
 
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
 
-/// The size of the headers of one request over HTTP/1.1; Go's limit. hyper's buffers for a
-/// connection grow to it, so it follows a memory limit.
+/// Returns the maximum size of an HTTP/1.1 request's headers, in bytes; Go's limit. hyper's buffers
+/// for a connection grow to this size, so it scales with the memory limit.
 fn head_bytes_max() -> usize {
     budget::scaled((1 << 20) + (4 << 10)).max(64 << 10)
 }
 
-/// The number of headers of one request over HTTP/1.1; memory for all is reserved.
+/// The maximum number of headers in an HTTP/1.1 request; memory is reserved for all of them.
 const HEADERS_MAX: usize = 1000;
 
-/// The buffer of an in-memory connection in each direction; then the sender waits.
+/// The buffer size of an in-memory connection, in bytes per direction. When it is full, the sender
+/// waits.
 const MEMORY_BYTES: usize = 256 << 10;
 
 /// The HTTP/2 settings of a listener.
@@ -98,7 +100,8 @@ pub(super) fn settings(role: Role, options: &Options) -> http2::Server {
     }
 }
 
-/// Puts the filters between a client's socket and hyper.
+/// Wraps a client's socket in the HTTP/2 filters: `:authority` rewriting, frame merging and the
+/// reset guard.
 pub(super) fn filtered(io: impl AnyIo, streams_max: u32) -> TokioIo<impl AnyIo> {
     let io = Filtered { io, filter: AuthorityRewriter::default() };
     let io = Filtered { io, filter: FrameMerger::default() };
@@ -134,7 +137,7 @@ fn http1_protocol() -> http1::Builder {
     builder
 }
 
-/// Spawns the tasks of a connection with its flow and its meter.
+/// A hyper executor whose tasks inherit their connection's fairness flow and CPU meter.
 #[derive(Clone, Copy)]
 struct Inheriting;
 
@@ -148,7 +151,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Inheri
 pub(crate) struct Shared {
     /// The gRPC services.
     pub(crate) services: Arc<Services>,
-    /// The routes, with the JSON gateway.
+    /// The HTTP routes, including the JSON gateway.
     routes: Routes,
     protocol: Builder<Inheriting>,
     streams_max: u32,
@@ -235,7 +238,8 @@ impl Connection {
         response
     }
 
-    /// Refuses the request of a connection that has got no memory, with a code for a retry.
+    /// Refuses a request because its connection was not granted memory. The status tells the client
+    /// to retry.
     fn refuse(&self, request: &http::Request<Inbound>) -> http::Response<CountedBody> {
         let text = intake::refusal().message().to_owned();
         let response = match self.is_call(request) {
@@ -264,7 +268,8 @@ impl Connection {
     }
 }
 
-/// Serves a connection until it closes, or until one second after `stop`. It runs for a [`Meter`].
+/// Serves a connection until it closes, or until one second after `stop`. The caller runs it in the
+/// scope of a [`Meter`].
 pub(crate) async fn serve(
     shared: Arc<Shared>,
     io: Box<dyn AnyIo>,
@@ -285,7 +290,7 @@ pub(crate) async fn serve(
     let io = responses.connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
-        // In a box, or each future on its way would hold two copies.
+        // Boxed, or each future that the request passes through would hold two copies of it.
         let request = Box::new(Lingering::wrap(request).map(Inbound::Direct));
         let slot = slot.clone();
         async move {
@@ -324,7 +329,7 @@ pub(crate) async fn serve(
         }
     })
     .await;
-    // It may continue as a WebSocket.
+    // The connection may continue as a WebSocket.
     usage.inspect(|usage| usage.keep());
 }
 
@@ -368,7 +373,8 @@ pub(crate) fn channel(shared: Arc<Shared>, client: ClientInfo, stop: Cancellatio
     channel_to(move || Some((Arc::clone(&shared), stop.clone())), client)
 }
 
-/// The same for a member that `find` returns at each connection, unless it has stopped.
+/// Like `channel`, but each new connection goes to the member that `find` returns. `None` means
+/// that the member has stopped, and the connection is refused.
 pub(crate) fn channel_to(
     find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
@@ -415,10 +421,10 @@ impl Filter for Metered {
         self.has_sent = true;
     }
 
-    /// Returns false when h2 asks for the first time, before anything was sent. h2 copies
-    /// small messages behind each other into one write; larger ones end the write. The
-    /// limit is 256 bytes if writes are vectored, and 1 KiB if not. Many responses lie
-    /// between the two, and each would cost a write of its own.
+    /// Returns false when h2 first asks, before anything was sent. h2 coalesces small messages into
+    /// one write; a larger message ends the write. The threshold is 256 bytes if writes are
+    /// vectored, and 1 KiB if not. Many responses lie between the two, and each would cost a
+    /// separate write.
     fn allows_vectored(&self) -> bool {
         self.has_sent
     }

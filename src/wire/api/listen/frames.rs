@@ -27,19 +27,20 @@ pub(super) const DATA: u8 = 0;
 pub(super) const END_STREAM: u8 = 0x1;
 const PADDED: u8 = 0x8;
 
-/// Frames up to this size are merged. HTTP/2 always allows frames of 16 KiB.
+/// DATA frames up to this size, in bytes, are merged, into at most the 16 KiB that HTTP/2 always
+/// allows.
 const SMALL_BYTES_MAX: usize = 1024;
 const MERGED_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes per unit of the task's budget. tokio gives a task 128 units, so other tasks run
-/// after about 64 KiB.
+/// The received bytes that cost one unit of tokio's cooperative task budget. A task has 128 units,
+/// so other tasks run after about 64 KiB.
 const UNIT_BYTES: usize = 512;
 
-/// Merges small frames as they are read.
+/// A connection filter that merges small HTTP/2 DATA frames as they are read.
 #[derive(Default)]
 pub(crate) struct FrameMerger {
     frames: Frames,
-    /// Bytes that were read and not yet charged to the task.
+    /// Bytes that were read and not yet charged to the task's cooperative budget.
     uncharged: usize,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct FrameMerger {
 struct Frames {
     /// Bytes of the preface that were received.
     preface_bytes: usize,
-    /// The connection does not speak HTTP/2.
+    /// Whether the connection uses a protocol other than HTTP/2.
     is_other: bool,
     /// The header of a frame that is received in parts.
     head: [u8; HEAD_BYTES],
@@ -57,9 +58,9 @@ struct Frames {
     left: usize,
 }
 
-/// The last frame, if further ones may be merged into it.
+/// The last DATA frame, into which further frames may be merged.
 struct OpenFrame {
-    /// The position of its header.
+    /// The offset of the frame's header in the buffer.
     at: usize,
     length: usize,
     stream: [u8; 4],
@@ -71,7 +72,7 @@ pub(super) fn length(head: &[u8; HEAD_BYTES]) -> usize {
 }
 
 impl Frames {
-    /// Merges the frames within received bytes; returns how many bytes are left.
+    /// Merges the frames in `bytes` in place; returns the new length.
     fn merge(&mut self, bytes: &mut [u8]) -> usize {
         let mut from = self.skip_preface(bytes);
         if self.is_other {
@@ -133,7 +134,7 @@ impl Frames {
         to
     }
 
-    /// Skips the preface; returns how much of it is in these bytes.
+    /// Skips the HTTP/2 preface; returns how many of `bytes` belong to it.
     fn skip_preface(&mut self, bytes: &[u8]) -> usize {
         let expected = &PREFACE[self.preface_bytes..];
         let count = expected.len().min(bytes.len());
@@ -145,7 +146,7 @@ impl Frames {
     }
 }
 
-/// Moves bytes behind those that were moved before.
+/// Moves `count` bytes from the read offset `from` to the write offset `to`, and advances both.
 fn shift(bytes: &mut [u8], (from, to): (&mut usize, &mut usize), count: usize) {
     if from != to {
         bytes.copy_within(*from..*from + count, *to);

@@ -1,10 +1,10 @@
 //! Answers HTTP/1 clients that close their sending side after the request, as `nc -N`, BusyBox's
 //! `nc` and `socat` do in check scripts.
 //!
-//! A server cannot distinguish such a client from one that has gone, and hyper drops the request
-//! of either. Its option for half-closed connections would keep the watches and the waiting locks
-//! of clients that have gone. So [`HalfClosable`] holds back the end of the input, but only while
-//! a request is open that ends by itself.
+//! A server cannot distinguish such a client from one that has disconnected, and hyper drops the
+//! request of either. hyper's option for half-closed connections would keep the watches and the
+//! waiting locks of disconnected clients. So [`HalfClosable`] delays the EOF, but only while a
+//! request is open that ends by itself.
 
 use std::io;
 use std::pin::Pin;
@@ -19,15 +19,15 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::api::listen::usage::Holding;
 use crate::net::filter::{Filter, Filtered};
 
-/// How long a response may make no progress after the end of the input. A member without a quorum
+/// How long a response may make no progress after the client's EOF. A member without a quorum
 /// responds within seven seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The endings of the JSON gateway's paths whose calls last as long as their client.
+/// The suffixes of the JSON gateway's paths whose calls may last until their client disconnects.
 const WAITING: [&str; 4] = ["/watch", "/lock/lock", "/election/campaign", "/election/observe"];
 
-/// The states of a response: there is none to wait for, it is being made, or it is complete and
-/// may still be in hyper's buffer.
+/// The states of a response: none is pending, it is being built, or it is complete and may still be
+/// in hyper's buffer.
 const NONE: u8 = 0;
 const OPEN: u8 = 1;
 const BUFFERED: u8 = 2;
@@ -37,7 +37,8 @@ const BUFFERED: u8 = 2;
 pub(super) struct Responses(Arc<AtomicU8>);
 
 impl Responses {
-    /// Begins the response to a request.
+    /// Marks the response to a request as pending, unless the request is HTTP/2 or lasts until its
+    /// client disconnects.
     pub(super) fn begin<B>(&self, request: &http::Request<B>) -> Due {
         if request.version() == http::Version::HTTP_2 || ends_with_client(request.uri().path()) {
             return Due(None);
@@ -46,23 +47,24 @@ impl Responses {
         Due(Some(self.clone()))
     }
 
-    /// Wraps the connection of these responses.
+    /// Wraps a connection in the filter that delays its EOF while a response is pending.
     pub(super) fn connection<I>(&self, io: I) -> Filtered<I, HalfClosable> {
         Filtered { io, filter: HalfClosable { responses: self.clone(), held: None } }
     }
 }
 
-/// Whether a request must end as soon as its client may have gone.
+/// Whether a request must end at the client's EOF, because it would not end by itself.
 fn ends_with_client(path: &str) -> bool {
     let carries_raft = path.starts_with("/raft") && path != "/raft/probing";
     carries_raft || WAITING.iter().any(|ending| path.ends_with(ending))
 }
 
-/// A response for which the end of the input waits, until the value is dropped.
+/// A guard that marks a response as pending, so that the connection's EOF is delayed.
 pub(super) struct Due(Option<Responses>);
 
 impl Due {
-    /// Keeps the response due until its body has ended.
+    /// Moves the guard into the response's body, so that the response is pending until its body is
+    /// dropped.
     pub(super) fn with<B>(self, response: http::Response<B>) -> http::Response<Holding<B, Due>> {
         response.map(|body| Holding::new(body, self))
     }
@@ -76,10 +78,10 @@ impl Drop for Due {
     }
 }
 
-/// Ends the input of a connection only after the response that is due.
+/// A connection filter that reports the client's EOF only after the pending response is sent.
 pub(super) struct HalfClosable {
     responses: Responses,
-    /// The time limit, while the end of the input is held back.
+    /// The response timeout, set while the EOF is delayed.
     held: Option<Pin<Box<Sleep>>>,
 }
 
@@ -94,7 +96,7 @@ impl Filter for HalfClosable {
         let read = ready!(Pin::new(io).poll_read(cx, buffer));
         let has_ended = match &read {
             Ok(()) => room > 0 && buffer.remaining() == room,
-            // TLS without a closing alert.
+            // The TLS client closed the connection without a `close_notify` alert.
             Err(why) => why.kind() == io::ErrorKind::UnexpectedEof,
         };
         if has_ended && self.responses.0.load(Ordering::Relaxed) != NONE {

@@ -16,7 +16,8 @@ use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 /// How long the first byte and a TLS handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves a connection until it closes, or until one second after its slot has ended.
+/// Does the handshake and serves a client connection until it closes, or until one second after its
+/// slot is cancelled.
 pub(crate) async fn serve(
     shared: Arc<Shared>,
     accepted: Accepted,
@@ -32,8 +33,8 @@ pub(crate) async fn serve(
     connection::serve(shared, io, Some(Arc::new(slot)), client, config.protocols, stop).await;
 }
 
-/// Waits for the first byte, and does the TLS handshake if the listener is configured for TLS;
-/// `None` if the client is rejected.
+/// Waits for the first byte, and does the TLS handshake if the listener is configured for TLS.
+/// Returns the stream and the client's identity, or `None` if the client is rejected.
 pub(super) async fn identify(
     accepted: Accepted,
     config: &ListenerConfig,

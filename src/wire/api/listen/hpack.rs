@@ -40,8 +40,8 @@ const BITS: [u8; 256] = [
 ];
 const BITS_MAX: usize = 30;
 
-/// The bytes in the order of their codes; and for each length the first code, and the range
-/// of its bytes.
+/// The table for decoding HPACK's Huffman code: the bytes in code order, and for each code length
+/// its first code and its range in `bytes`.
 struct Codes {
     bytes: Vec<u8>,
     lengths: [(u32, Range<usize>); BITS_MAX + 1],
@@ -80,17 +80,17 @@ fn decoded(coded: &[u8]) -> Option<Vec<u8>> {
     (bits < 8 && code + 1 == 1 << bits).then_some(text)
 }
 
-/// An `:authority` whose value is in the block itself.
+/// An `:authority` whose value is a literal in the HPACK header block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Authority {
     /// The decoded value.
     pub(crate) text: Vec<u8>,
-    /// The position of its length and value in the block.
+    /// The position of the encoded length and value in the header block.
     at: Range<usize>,
     is_coded: bool,
 }
 
-/// Finds the `:authority` whose value is in the block itself.
+/// Finds the `:authority` in a header block; `None` unless its value is a literal there.
 pub(crate) fn authority(block: &[u8]) -> Option<Authority> {
     let mut fields = Fields { block, at: 0 };
     loop {
@@ -99,7 +99,7 @@ pub(crate) fn authority(block: &[u8]) -> Option<Authority> {
             // Name and value are in a table.
             fields.number(7)?;
         } else if first & 0xe0 == 0x20 {
-            // The dynamic table gets another size.
+            // A dynamic table size update.
             fields.number(5)?;
         } else {
             let name = fields.number(if first & 0x40 != 0 { 6 } else { 4 })?;
@@ -118,7 +118,8 @@ pub(crate) fn authority(block: &[u8]) -> Option<Authority> {
 }
 
 impl Authority {
-    /// The block with a valid value instead.
+    /// Returns the header block with this `:authority` replaced by a valid value of the same
+    /// length.
     pub(crate) fn replaced_in(&self, block: &[u8]) -> Vec<u8> {
         let letters = self.text.len().max(1);
         let name = if self.is_coded { coded(letters) } else { vec![LETTER; letters] };
@@ -130,8 +131,8 @@ impl Authority {
     }
 }
 
-/// So many letters, Huffman-coded. The letter has one of the shortest codes, so the result
-/// is never longer than the original.
+/// Huffman-encodes `LETTER`, repeated `letters` times. That letter has one of the shortest codes,
+/// so the result is never longer than the original.
 fn coded(letters: usize) -> Vec<u8> {
     let bits = letters * LETTER_BITS;
     let bit = |at: usize| match at < bits {
@@ -160,7 +161,7 @@ fn low_bits(number: usize) -> u8 {
     u8::try_from(number & 0x7f).expect("seven bits are a byte")
 }
 
-/// A string in a block.
+/// A string literal in an HPACK header block, which may be Huffman-coded.
 struct Text<'a> {
     is_coded: bool,
     bytes: &'a [u8],
@@ -172,21 +173,21 @@ impl Text<'_> {
     }
 }
 
-/// Reads the fields of a block in order.
+/// Reads the fields of an HPACK header block in order.
 struct Fields<'a> {
     block: &'a [u8],
     at: usize,
 }
 
 impl<'a> Fields<'a> {
-    /// An integer that begins with so many bits of a byte.
+    /// Reads an HPACK integer with a prefix of `bits` bits.
     fn number(&mut self, bits: u32) -> Option<usize> {
         let most = (1 << bits) - 1;
         let mut number = usize::from(self.byte()?) & most;
         if number < most {
             return Some(number);
         }
-        // No string in a frame is longer than three such bytes can say.
+        // Three continuation bytes suffice for the length of any string in a frame.
         for shift in [0, 7, 14] {
             let byte = usize::from(self.byte()?);
             number += (byte & 0x7f) << shift;

@@ -30,10 +30,12 @@ use crate::api::options::Options;
 use crate::net::http2::Role;
 use kat_core::tasks::boxed;
 
-/// HTTP/2 streams of a client that makes calls; each of its watchers may have a stream.
+/// The maximum HTTP/2 streams per connection for gRPC calls; each of a client's watchers may have a
+/// stream.
 const CALLS_MAX: u32 = 4096;
 
-/// Serves routes on a listener until one second after `stop`.
+/// Serves plain HTTP endpoints, such as metrics and health, on a listener until one second after
+/// `stop`.
 pub fn serve_pages(
     listener: Listener,
     routes: axum::Router,
@@ -44,12 +46,12 @@ pub fn serve_pages(
     })
 }
 
-/// Serves routes for client calls, which have no time limit.
+/// Serves routes for gRPC calls on a listener until `stop`. Its connections have no idle timeout.
 pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
     serve(listener, routes, stop, &ConnectionLimit::of_clients(), Role::Calls).await;
 }
 
-/// What a connection holds: bytes of responses, and its slot.
+/// The per-connection state: the counter of unsent response bytes, and the usage tracker.
 struct Held {
     unsent: Arc<Unsent>,
     usage: Arc<Usage>,
@@ -120,7 +122,8 @@ async fn serve_connection(
     let stop = stop.child_token();
     let displaced = async {
         usage.displaced().await;
-        // A call that is on its way gets its response. A probe must not wait for that.
+        // Shut down gracefully, so that a call in flight gets its response. A probe must not wait
+        // for that.
         if role == Role::Calls {
             stop.cancel();
             std::future::pending::<()>().await;
@@ -136,7 +139,7 @@ async fn serve_connection(
 /// How long an HTTP connection may stay open without another request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns after that time without a new request.
+/// Returns once a whole `IDLE_TIMEOUT` interval has passed without a new request.
 async fn idle(requests: &AtomicU64) {
     let mut before = 0;
     loop {

@@ -10,17 +10,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// File descriptors that no connection may take; etcd reserves as many. A further eighth of the
-/// limit is for the tables of the storage engines (`engine/rocks.rs`), probes and other members.
+/// The number of file descriptors that no client connection may use; etcd reserves as many. A
+/// further eighth of the limit is for the tables of the storage engines (`engine/rocks.rs`), probes
+/// and other members.
 const RESERVED: u64 = 150;
 
 /// The fewest connections with which a member can work.
 const CONNECTIONS_MIN: u64 = 8;
 
-/// The fewest connections for other members.
+/// The lowest connection limit of a peer listener.
 const MEMBERS_MIN: u64 = 64;
 
-/// A number of connections that may be open.
+/// A limit on the number of open connections.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimit {
     free: Arc<Semaphore>,
@@ -48,8 +49,8 @@ impl ConnectionLimit {
         ConnectionLimit::new((limit() / 64).min(1024))
     }
 
-    /// The limit for the listeners for other members, which use reserved file descriptors
-    /// too. A member has five connections, and more while it passes on calls of its clients.
+    /// The limit for peer listeners, which also use reserved file descriptors. Each peer has five
+    /// connections, and more while it forwards calls of its clients.
     pub(crate) fn of_members() -> ConnectionLimit {
         ConnectionLimit::new((limit() / 32).max(MEMBERS_MIN))
     }
@@ -59,12 +60,12 @@ impl ConnectionLimit {
         self.free.available_permits()
     }
 
-    /// Whether all connections are taken.
+    /// Whether the connection limit is reached.
     pub(crate) fn is_full(&self) -> bool {
         self.free() == 0
     }
 
-    /// A limit of so many connections, but not of fewer than a member needs.
+    /// Creates a limit of `max` connections, and at least `CONNECTIONS_MIN`.
     pub(super) fn new(max: u64) -> ConnectionLimit {
         let max = usize::try_from(max.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX);
         let max = max.min(Semaphore::MAX_PERMITS);
@@ -75,19 +76,20 @@ impl ConnectionLimit {
         }
     }
 
-    /// Waits until another connection may be open.
+    /// Waits for a free connection slot, and logs a warning if the limit is reached.
     pub(crate) async fn acquire(&self) -> ConnectionSlot {
         self.warn_if_none(self.free(), self.max);
         self.take().await
     }
 
-    /// Does the same without a warning.
+    /// Waits for a free connection slot, without logging a warning.
     pub(super) async fn take(&self) -> ConnectionSlot {
         let permit = Arc::clone(&self.free).acquire_owned().await;
         ConnectionSlot { _permit: permit.expect("the semaphore is never closed") }
     }
 
-    /// Warns if no connection is free, and again only after an eighth of them was.
+    /// Warns if no slot is free. It warns again only after more than an eighth of the slots were
+    /// free.
     pub(super) fn warn_if_none(&self, free: usize, max: usize) {
         if free == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
             let event = "connections_full";

@@ -19,9 +19,9 @@ use crate::net::io::AnyIo;
 use crate::net::tls::Tls;
 use kat_proto::paths::unless_missing;
 
-/// Connections that may wait to be accepted, if the kernel allows as many. The kernel drops
-/// further ones, and their clients retry after a second or more. When a member restarts,
-/// all its clients connect at once.
+/// The listen backlog, if the kernel allows as many connections. The kernel drops further ones, and
+/// their clients retry after a second or more. When a member restarts, all its clients connect at
+/// once.
 const WAITING_MAX: i32 = 4096;
 
 /// How long to wait after an error of `accept`, doubled with each further error. Usually
@@ -30,21 +30,21 @@ const WAITING_MAX: i32 = 4096;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How often the kernel probes a silent connection, and how many probes may stay without a
-/// response before it closes the connection. These are Go's defaults; etcd probes half as
-/// often. There is no limit for unacknowledged bytes beyond the kernel's own, because it
-/// would also disconnect clients that are alive and read nothing.
+/// The TCP keep-alive interval, and the number of unanswered probes after which the kernel closes
+/// the connection. These are Go's defaults; etcd probes half as often. There is no limit for
+/// unacknowledged bytes beyond the kernel's own, because it would also disconnect clients that are
+/// alive and read nothing.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBES_MAX: u32 = 9;
 
-/// Accepts connections.
+/// A listening TCP or Unix socket, with its TLS and protocol settings.
 #[derive(Debug)]
 pub struct Listener {
     socket: Socket,
     pub(crate) config: ListenerConfig,
 }
 
-/// How the connections of a listener are served.
+/// The TLS and protocol settings of a listener.
 #[derive(Clone, Debug)]
 pub struct ListenerConfig {
     /// Whether connections without TLS are served.
@@ -86,9 +86,9 @@ impl Drop for OwnFile {
 /// An accepted connection.
 #[derive(Debug)]
 pub(crate) enum Accepted {
-    /// Over TCP.
+    /// A TCP connection.
     Tcp(TcpStream),
-    /// Over a Unix socket.
+    /// A Unix socket connection.
     Unix(UnixStream),
 }
 
@@ -100,7 +100,7 @@ impl Default for ListenerConfig {
 
 impl From<TcpListener> for Listener {
     fn from(listener: TcpListener) -> Listener {
-        // It listens already; this only makes the kernel's queue longer.
+        // The socket is already listening; this only enlarges its backlog.
         rustix::net::listen(&listener, WAITING_MAX).ok();
         Listener { socket: Socket::Tcp(listener), config: ListenerConfig::default() }
     }
@@ -136,18 +136,18 @@ impl Listener {
         Ok(Listener { socket, config: self.config.clone() })
     }
 
-    /// The same listener, with another configuration.
+    /// Returns the listener with its configuration replaced by `config`.
     #[must_use]
     pub fn with(self, config: ListenerConfig) -> Listener {
         Listener { config, ..self }
     }
 
-    /// How its connections are served.
+    /// Returns the listener's TLS and protocol settings.
     pub fn config(&self) -> &ListenerConfig {
         &self.config
     }
 
-    /// Its address and port, or the path of its socket.
+    /// Returns the listener's address and port, or the path of its Unix socket.
     pub fn place(&self) -> String {
         match &self.socket {
             Socket::Tcp(listener) => {
@@ -167,7 +167,7 @@ impl Listener {
         }
     }
 
-    /// Returns who can connect.
+    /// Returns the set of clients that can connect to this listener.
     pub(crate) fn audience(&self) -> Audience {
         let ListenerConfig { accepts_plain, tls, .. } = &self.config;
         match tls {
@@ -197,8 +197,8 @@ impl Listener {
         }
     }
 
-    /// Accepts connections until `stop`, then waits until those that are open have ended.
-    /// `acquire` limits how many there are.
+    /// Accepts connections until `stop`, then waits until the open ones have ended. `acquire` waits
+    /// for a free connection slot, and `spawn` serves a connection.
     pub(crate) async fn accept_all<F: Future<Output = ConnectionSlot>>(
         self,
         stop: CancellationToken,
@@ -235,7 +235,7 @@ impl Listener {
     }
 }
 
-/// Lets the kernel close a connection whose other end is unreachable.
+/// Enables TCP keep-alive, so that the kernel closes a connection whose other end is unreachable.
 ///
 /// # Errors
 /// The connection has failed.
@@ -270,8 +270,8 @@ impl Accepted {
         })
     }
 
-    /// Lets the kernel end the connection when the other end does not acknowledge what was
-    /// sent, or reads nothing, for so long.
+    /// Sets `TCP_USER_TIMEOUT`: the kernel closes the connection if the other end acknowledges no
+    /// sent data, or reads nothing, for `patience`.
     pub(crate) fn expect_acknowledgements(&self, patience: Duration) {
         let milliseconds = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
         if let Accepted::Tcp(stream) = self {
@@ -279,8 +279,8 @@ impl Accepted {
         }
     }
 
-    /// Returns the client's address, if it has one. A client of IPv4 has an address of IPv4, also
-    /// on a listener for both IP versions.
+    /// Returns the client's address; `None` for a Unix socket. An IPv4 client gets an IPv4 address,
+    /// even on a dual-stack listener.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         match self {
             Accepted::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {

@@ -1,8 +1,8 @@
-//! Serves the routes for other members, and the streams of messages among them.
+//! Serves the peer port: the routes for other members, and the raft message streams.
 //!
-//! Connections run on the thread of the transport, after their handshake: clients without a
-//! certificate can ask for any number of handshakes, and raft must not wait for them. When all
-//! connections are taken, an unused one makes room (`usage.rs`).
+//! Connections move to the transport's thread only after their handshake: clients without a
+//! certificate can start any number of handshakes, and raft must not wait for them. At the
+//! connection limit, an unused connection is closed to make room (`usage.rs`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,14 +34,14 @@ use crate::net::io::AnyIo;
 use crate::net::tls::Revoked;
 use kat_core::tasks::boxed;
 
-/// How long a connection may have no request. Members reuse theirs within three seconds.
+/// How long a peer connection may be idle. Members reuse their connections within three seconds.
 const UNUSED_MAX: Duration = Duration::from_secs(10);
 
-/// How long a member may leave what was sent without an acknowledgement, or read nothing;
-/// etcd's number.
+/// How long a peer may leave sent data unacknowledged, or read nothing, before its connection is
+/// closed; etcd's value.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 
-/// Serves a listener until one second after `stop`.
+/// Serves a peer listener until one second after `stop`. Connections run on `runtime`.
 pub(crate) async fn serve_peers(
     listener: Listener,
     routes: axum::Router,
@@ -51,7 +51,7 @@ pub(crate) async fn serve_peers(
     serve_some(listener, routes, runtime, &ConnectionLimit::of_members(), stop).await;
 }
 
-/// The same, with a limit for open connections.
+/// Like `serve_peers`, with the given limit on open connections.
 async fn serve_some(
     listener: Listener,
     routes: axum::Router,

@@ -4,12 +4,13 @@
 //! that. Such streams do not count as open, and hyper cannot limit them:
 //!
 //! - A stream stays queued until its frames are written (RUSTSEC-2024-0003). So the guard counts
-//!   the streams that a client uses while the writes are behind, and stops reading when they are
-//!   more than may be open. To stop at once would deadlock a client that sends all its requests
-//!   before it reads.
+//!   the streams that a client uses while the socket's writes are backed up, and stops reading when
+//!   they exceed the stream limit. Stopping at once would deadlock a client that sends all its
+//!   requests before it reads.
 //! - h2 remembers a stream for 5 s after the server has reset it, and never frees that table. So
-//!   connections with many resets share a budget, and pause when it is used up. A share comes back
-//!   with its memory, when the connection closes. So a part of the budget is kept for small shares.
+//!   connections with many resets each take a share of a common budget, and pause when it is used
+//!   up. A share is released only with its memory, when the connection closes. So a part of the
+//!   budget is kept for small shares.
 //!
 //! The guard closes no connection.
 
@@ -38,32 +39,36 @@ const WINDOW_UPDATE: u8 = 8;
 /// The highest bit of a stream identifier is reserved.
 const STREAM_BITS: u32 = u32::MAX >> 1;
 
-/// Frames after which h2 gets a turn to write. It would read for as long as there are bytes.
+/// The number of frames after which reading yields, so that h2 can write. Otherwise h2 would read
+/// for as long as there are bytes.
 const BATCH_FRAMES: usize = 256;
 
 /// How long h2 remembers a reset stream.
 const REMEMBERED: Duration = Duration::from_secs(5);
 
-/// Resets in that time that a connection may cause without a share, if there is no memory limit.
-/// A share up to this size is small.
+/// The resets within `REMEMBERED` that a connection may cause without a share of the common budget,
+/// if there is no memory limit. A share up to this size counts as small.
 const FREE_RESETS: usize = 1024;
 
-/// The free resets under a memory limit. With one more batch, and across two windows, they take a
-/// quarter of the memory that `clients.rs` counts for a connection.
+/// The resets that need no share under a memory limit. With one more batch, and across two time
+/// windows, they use a quarter of the memory that `clients.rs` counts for a connection.
 const LIMITED_FREE_RESETS: usize = 16;
 
-/// The part of the budget that only small shares may take.
+/// The number of resets in the common budget that only connections with a small share may use.
 const RESERVED_RESETS: usize = 1 << 17;
 
-/// Further resets of all connections: twice the most that h2 remembers for one, and the reserve.
+/// The common budget for resets beyond each connection's allowance: twice the most that h2
+/// remembers for one connection, plus the reserve.
 static SHARED_RESETS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(budget::scaled((1 << 18) + RESERVED_RESETS)));
 
-/// Watches the frames of a connection in both directions.
+/// A connection filter that tracks HTTP/2 frames in both directions, and pauses reading when reset
+/// streams would use too much memory.
 pub(super) struct ResetGuard {
-    /// The streams that the client may have open.
+    /// The maximum number of streams that the client may have open.
     streams_max: usize,
-    /// Known from the first byte that is sent: HTTP/1 begins with a letter, a frame with zero.
+    /// Whether the connection is HTTP/2, known from the first byte that is sent: HTTP/1 begins with
+    /// a letter, a frame with zero.
     is_http2: Option<bool>,
     received: Scanner,
     sent: Scanner,
@@ -74,7 +79,7 @@ pub(super) struct ResetGuard {
     /// Whether the last read returned `Pending`. h2 then writes all that the socket takes.
     has_yielded: bool,
     is_flushed: bool,
-    /// `Some` while the writes are behind.
+    /// `Some` while the socket's writes are backed up.
     backlog: Option<Backlog>,
     /// Whether a read waits for a write.
     is_stopped: bool,
@@ -82,7 +87,7 @@ pub(super) struct ResetGuard {
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-/// The streams that a client has used since the writes fell behind.
+/// The streams that a client has used since the socket's writes backed up.
 #[derive(Default)]
 struct Backlog {
     /// Streams whose end is not written yet.
@@ -91,7 +96,8 @@ struct Backlog {
     cancelled: usize,
 }
 
-/// The resets that a connection has sent.
+/// Counts the `RST_STREAM` frames that the server has sent on a connection, against the reset
+/// budget.
 struct Resets {
     budget: &'static Semaphore,
     free: usize,
@@ -137,7 +143,8 @@ impl Resets {
         Resets { budget, free, count: 0, since: Instant::now(), share: 0 }
     }
 
-    /// Returns the frames of a batch. Each may cause a reset, which is counted only afterwards.
+    /// Returns the maximum number of frames to read in one batch. Each may cause a reset, which is
+    /// counted only afterwards.
     fn batch_max(&self) -> usize {
         BATCH_FRAMES.min(self.free + self.budget.available_permits())
     }
@@ -172,7 +179,7 @@ impl Drop for Resets {
 }
 
 impl ResetGuard {
-    /// For a connection that may have so many open streams.
+    /// Creates the guard for a connection that may have `streams_max` open streams.
     pub(super) fn new(streams_max: u32) -> ResetGuard {
         ResetGuard {
             streams_max: streams_max as usize,

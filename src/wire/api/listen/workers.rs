@@ -25,13 +25,14 @@ use kat_core::tasks::boxed;
 /// would speed up only reads. This was not measured on a machine with more cores.
 const WORKERS_MAX: usize = 8;
 
-/// How long reads on these threads may take to end at the stop.
+/// How long blocking reads on the API threads may take to end at shutdown.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the stop waits for the threads. One that is blocked is left behind.
+/// How long a shutdown waits for the API threads. A thread that is still blocked is abandoned.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The threads. Dropping this ends them, and all tasks on them.
+/// The API threads that serve client connections. Dropping the value stops them, and all their
+/// tasks.
 pub(crate) struct Workers {
     workers: Vec<Handle>,
     /// Disconnected when all threads have ended.
@@ -72,7 +73,7 @@ impl Workers {
             .for_each(|worker| drop(worker.spawn(boxed(Meter::default().scope(task())))));
     }
 
-    /// Serves a connection on the next thread, in turns.
+    /// Serves a connection on the next thread, in round-robin order.
     pub(crate) fn spawn<F>(
         &self,
         connections: &TaskTracker,
