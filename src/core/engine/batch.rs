@@ -1,19 +1,19 @@
-//! [`Batch`]: changes that an engine takes together.
+//! [`Batch`]: a list of changes that an engine applies atomically.
 
 use super::Family;
 
 /// One change of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// Key and value.
+    /// Sets a key (the first field) to a value (the second).
     Put(&'a [u8], &'a [u8]),
-    /// A key to remove, there or not.
+    /// Deletes a key, if it exists.
     Delete(&'a [u8]),
-    /// All keys from the first up to, not including, the second.
+    /// Deletes all keys from the first field up to, not including, the second.
     DeleteRange(&'a [u8], &'a [u8]),
 }
 
-/// Changes that take effect together, in order.
+/// A list of puts and deletes that an engine applies atomically, in order.
 ///
 /// All bytes are in one buffer, so that a batch costs two allocations however
 /// many rows it has.
@@ -31,7 +31,8 @@ enum Kind {
     DeleteRange,
 }
 
-/// Its bytes begin where the step before ends; the first part has `split`.
+/// The location of one change in `Batch::bytes`. The change starts where the previous one ends. Its
+/// key or lower bound ends at offset `split`, its value or upper bound at `end`.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     kind: Kind,
@@ -41,7 +42,7 @@ struct Step {
 }
 
 impl Batch {
-    /// Removes all keys up to and including `last`.
+    /// Returns a batch that deletes all keys up to and including `last`.
     pub(super) fn deleting_up_to(family: Family, last: &[u8]) -> Batch {
         let mut batch = Batch::default();
         batch.delete_range(family, &[], &[last, &[0]].concat());
@@ -53,7 +54,7 @@ impl Batch {
         self.push(Kind::Put, family, key, value);
     }
 
-    /// Sets a key to the value that `write` appends to a buffer, and returns its length.
+    /// Sets a key to the value that `write` appends to a buffer. Returns the value's length.
     pub(crate) fn put_with(
         &mut self,
         family: Family,
@@ -67,12 +68,12 @@ impl Batch {
         self.bytes.len() - split
     }
 
-    /// Makes room for so many more bytes of keys and values.
+    /// Reserves capacity for `bytes` more bytes of keys and values.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }
 
-    /// Removes a key, there or not.
+    /// Deletes a key, if it exists.
     pub fn delete(&mut self, family: Family, key: &[u8]) {
         self.push(Kind::Delete, family, key, &[]);
     }
@@ -89,7 +90,7 @@ impl Batch {
         self.steps.push(Step { kind, family, split, end: self.bytes.len() });
     }
 
-    /// Whether there is nothing to do.
+    /// Returns whether the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
@@ -99,12 +100,12 @@ impl Batch {
         self.steps.len()
     }
 
-    /// The bytes of all keys and values.
+    /// Returns the total size of all keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The changes in order.
+    /// Iterates over the changes in order, each with its column family.
     pub fn changes(&self) -> impl Iterator<Item = (Family, Change<'_>)> {
         let mut start = 0;
         self.steps.iter().map(move |step| {

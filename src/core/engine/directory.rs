@@ -28,15 +28,15 @@ impl From<Changed> for io::Error {
 /// An open directory.
 #[derive(Debug)]
 pub struct Directory {
-    /// The path that the operator knows.
+    /// The configured path, which is shown to the operator.
     pub(super) path: PathBuf,
-    /// The path that always leads to it.
+    /// A path that always resolves to this directory: `/proc/self/fd/N`, or `path` without `/proc`.
     pub(super) stable: PathBuf,
     descriptor: RwLock<OwnedFd>,
 }
 
 impl Directory {
-    /// Opens the directory `path`, by way of another path to it.
+    /// Opens the directory at `via`, and records `path` as the path to show and to check.
     pub(super) fn open(path: &Path, via: &Path) -> io::Result<Directory> {
         let descriptor = open(via)?;
         let stable = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
@@ -45,8 +45,8 @@ impl Directory {
         Ok(Directory { path: path.to_owned(), stable, descriptor: descriptor.into() })
     }
 
-    /// Checks that the path still names this directory. One that was deleted, and has no successor,
-    /// passes: that is a loss of files.
+    /// Checks that the path still names this directory. A directory that was deleted and not
+    /// replaced passes: that case is handled as a loss of files.
     pub fn check(&self) -> Result<(), Changed> {
         let descriptor = self.descriptor.read();
         let has_changed = match fs::metadata(&self.path) {
@@ -57,7 +57,7 @@ impl Directory {
         if has_changed { Err(Changed(self.path.clone())) } else { Ok(()) }
     }
 
-    /// Creates a deleted directory again. It fails if another program was first.
+    /// Recreates the directory if it was deleted. Fails if another program has created it first.
     pub(super) fn recreate(&self, via: &Path) -> io::Result<()> {
         let mut descriptor = self.descriptor.write();
         if self.is_deleted(&descriptor) {
@@ -74,7 +74,7 @@ impl Directory {
             || !fstat(descriptor).is_ok_and(|own| own.st_nlink > 0)
     }
 
-    /// Returns a text with the path that the operator knows.
+    /// Replaces the `/proc/self/fd/N` path in a message with the configured path.
     pub(super) fn shown(&self, text: &str) -> String {
         text.replace(&*self.stable.to_string_lossy(), &self.path.to_string_lossy())
     }
@@ -84,7 +84,8 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// A file system that has failed shows no difference.
+/// Returns whether `found` and the descriptor are the same inode. True also if `fstat` fails, so
+/// that a failed file system is not reported as a changed directory.
 fn is_same(found: &Metadata, descriptor: &OwnedFd) -> bool {
     let own = fstat(descriptor).ok();
     own.is_none_or(|own| (own.st_dev, own.st_ino) == (found.dev(), found.ino()))

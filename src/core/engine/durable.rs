@@ -1,8 +1,8 @@
 //! [`Durable`]: a file beside the raft log that says how far the log was synced.
 //!
-//! The end of a log that a disk has lost looks like a write that a power cut has torn. This file
-//! tells them apart. It is written after the log's sync and by another thread, so it is a lower
-//! bound, and remains one while an earlier release, which ignores it, appends to the log.
+//! A log whose end the disk has lost looks like a log with a torn write. This file distinguishes
+//! the two. Another thread writes it after the log's fsync, so it is a lower bound. It remains a
+//! lower bound while an earlier release, which ignores the file, appends to the log.
 //!
 //! The file is a CRC-32C and a length-delimited message, padded to whole sectors. It is overwritten
 //! in place. Without a valid one, a log is judged by its own records alone.
@@ -18,51 +18,51 @@ use prost::Message;
 use super::pinned;
 use super::synced::sync_directory;
 
-/// The name of the file. It sorts before the segments, so a copy of a directory that is in use
-/// usually takes it first.
+/// The name of the file that records the log's synced position. It sorts before the segments, so a
+/// copy of a directory that is in use usually reads it first.
 pub(super) const NAME: &str = "durable";
 const SECTOR: usize = 512;
-/// Far more than the small rows of a log take.
+/// The most bytes that are read from the file: far more than a log's metadata rows need.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The synced end of a log.
+/// The position up to which the raft log is known to be synced, as stored in the file `durable`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Durable {
     /// The last synced sequence number of a log on RocksDB.
     #[prost(uint64, tag = "1")]
     pub(super) sequence: u64,
-    /// Set if the log is in segments.
+    /// The synced position of a log in segments; `None` for a log on RocksDB.
     #[prost(message, optional, tag = "2")]
     pub(super) position: Option<Position>,
-    /// Set by a clean stop: a checksum of files that every later start changes, in any release.
-    /// While it matches, nothing follows the position.
+    /// Set by a clean shutdown: a checksum of RocksDB files that every later startup changes, in
+    /// any release. While the checksum matches, the log has no records after the recorded position.
     #[prost(fixed32, optional, tag = "3")]
     pub(super) stopped: Option<u32>,
-    /// Set by a clean stop of a log on RocksDB: its last key and its small rows.
+    /// Set by a clean shutdown of a log on RocksDB: the log's last key and its metadata rows.
     #[prost(message, optional, tag = "4")]
     pub(super) summary: Option<Position>,
 }
 
-/// The synced end of a log in segments, and what is needed to skip damage before it.
+/// The synced end of a log in segments, with the data needed to skip damage before that point.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Position {
     #[prost(uint64, tag = "1")]
     pub(super) segment: u64,
-    /// The salt of that segment. Another one means that the log was created again.
+    /// The salt of `segment`. If the file has a different salt, the log was recreated.
     #[prost(fixed32, tag = "2")]
     pub(super) salt: u32,
-    /// The end of a record.
+    /// The byte offset in the segment at which the last synced record ends.
     #[prost(uint32, tag = "3")]
     pub(super) end: u32,
-    /// The last key of the first family; 0 if it has no rows.
+    /// The key of the last raft entry; 0 if the log has no entries.
     #[prost(uint64, tag = "4")]
     pub(super) last_key: u64,
-    /// All rows of the other families.
+    /// All metadata rows: the rows of every column family but the first.
     #[prost(message, repeated, tag = "5")]
     pub(super) small: Vec<SmallRow>,
 }
 
-/// A row of another family than the first.
+/// A metadata row of the raft log: a row of any column family but the first.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SmallRow {
     #[prost(uint32, tag = "1")]
@@ -74,7 +74,7 @@ pub(super) struct SmallRow {
 }
 
 impl Durable {
-    /// Reads the file of a log's directory, if there is a valid one.
+    /// Reads the file from a log's directory. Returns `None` if it is missing or invalid.
     pub(super) fn read(directory: &Path) -> Option<Durable> {
         let mut bytes = Vec::new();
         File::open(directory.join(NAME)).ok()?.take(BYTES_MAX).read_to_end(&mut bytes).ok()?;
@@ -82,7 +82,7 @@ impl Durable {
         bytes.starts_with(&durable.framed()).then_some(durable)
     }
 
-    /// Writes the file unless it says the same, and waits for the disk.
+    /// Writes and fsyncs the file, unless it already has these contents.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         let before = Durable::read(directory);
         if before.as_ref() == Some(self) {

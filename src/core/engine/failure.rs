@@ -21,7 +21,7 @@ thread_local! {
 /// The latest panics with a cause, the newest first. Their payload stays a `String`, which tokio
 /// and the hook of an embedding program can print.
 static RAISED: Mutex<Vec<Panic>> = Mutex::new(Vec::new());
-/// The limit of those; a further one replaces the oldest.
+/// The capacity of `RAISED`. A further panic replaces the oldest.
 const RAISED_MAX: usize = 64;
 
 /// The reason for which a member has crashed.
@@ -36,13 +36,13 @@ pub struct Panic {
 /// The kinds of [`Panic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// A directory is not the one that was opened.
+    /// A path no longer names the directory that the member opened.
     DirectoryChanged,
     /// The disk is full.
     DiskFull,
     /// The process has no file descriptor left.
     NoDescriptor,
-    /// A file of the engine at this path is not what was written.
+    /// A file of the engine at this path is corrupt.
     Damaged(PathBuf),
     /// A file of the engine at this path is missing, or cannot be read.
     Unreadable(PathBuf),
@@ -61,14 +61,14 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Adds the message.
+    /// Returns a `Panic` with this cause and a message.
     pub fn with(self, text: impl Display) -> Panic {
         Panic { cause: self, text: text.to_string() }
     }
 }
 
 impl Panic {
-    /// Reads the payload of any panic, in the hook or after it was caught.
+    /// Converts the payload of any panic, in the panic hook or after the panic was caught.
     pub fn of(payload: &(dyn Any + Send)) -> Panic {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
@@ -87,10 +87,10 @@ impl Panic {
 /// The payload that carries a failure to [`tolerate`].
 struct Tolerated(Panic);
 
-/// Runs work that only reads. A failure of an engine ends the work, and not the member.
+/// Runs read-only work, and returns an engine failure as an error instead of stopping the member.
 ///
 /// # Errors
-/// That failure.
+/// The engine failure that ended the work.
 pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
     let before = TOLERATES.replace(true);
     let done = catch_unwind(AssertUnwindSafe(read));
@@ -109,12 +109,12 @@ impl Failure {
     /// Panics: the contents of a failed disk are unknown, so the member must stop. The next start
     /// replays the raft log.
     pub(super) fn raise(&self, path: &Path, why: &dyn Display, is_damage: bool) -> ! {
-        // The files of another directory say nothing about those of this engine.
+        // If the directory was replaced, the error says nothing about this engine's own files.
         if let Err(changed) = pinned::check(path) {
             self.raise_as(Cause::DirectoryChanged.with(changed));
         }
         let why = why.to_string();
-        // In the first two cases the disk is sound, and a later start will do.
+        // In the first two cases the disk is healthy, and a later restart can succeed.
         let (cause, what) = if why.contains("Too many open files") {
             (Cause::NoDescriptor, "no file descriptor left for")
         } else if why.contains("No space left") || why.contains("uota exceeded") {
@@ -129,7 +129,7 @@ impl Failure {
         self.raise_as(cause.with(format!("{what} {}: {why}", path.display())))
     }
 
-    /// Panics with a cause that the engine knows.
+    /// Records a failure whose cause is already known, and panics. Inside `tolerate`, only unwinds.
     pub(super) fn raise_as(&self, panic: Panic) -> ! {
         if TOLERATES.get() {
             // This does not run the panic hook, which ends the process.

@@ -1,9 +1,8 @@
-//! [`Generations`]: the engines that a member's state had, one after another.
+//! [`Generations`]: the successive state engines of a member, each in its own directory.
 //!
-//! A member that has fallen too far behind receives the whole store of another member. It
-//! is written into an engine of its own, the next generation, while the old one still
-//! serves reads; then it takes the place of the old one. Which generation is in use is
-//! known to the caller: here is no order between the two.
+//! A member that lags too far receives a snapshot of another member's store. The snapshot is
+//! written into a new engine, the next generation, while the old engine still serves reads. The new
+//! engine then replaces the old one. Only the caller knows which generation is current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -18,19 +17,20 @@ use super::rocks_files::{CURRENT, restore_current};
 use super::synced::sync_directory;
 use super::{Damage, Engine, Memory, Options, Rocks, free_bytes, saved};
 
-/// The name of the copy of a store that a snapshot has replaced.
+/// The directory name for the copy of a store that a snapshot has replaced.
 pub const SUPERSEDED: &str = "superseded";
 
-/// More than a start writes before RocksDB removes its unfinished files by itself.
+/// An upper bound on the bytes that RocksDB writes at startup before it deletes unfinished files.
 const OPENING_BYTES: u64 = 64 << 20;
 
-/// Returns the free space without which no files of this size are kept for the operator: that for a
-/// snapshot and a backup, and a margin.
+/// Returns the free space, in bytes, that is required to keep files of size `bytes` for the
+/// operator: enough for a snapshot and a backup, plus a margin.
 pub fn room_to_keep(bytes: u64) -> u64 {
     bytes.saturating_mul(2).saturating_add(64 << 20)
 }
 
-/// Opens and removes the generations of an engine.
+/// Opens and removes the generations of a member's state engine. Each installed snapshot becomes a
+/// new generation, in its own engine.
 pub trait Generations: Send + Sync {
     /// Opens a generation, and creates it if there is none.
     ///
@@ -46,14 +46,14 @@ pub trait Generations: Send + Sync {
         self.open(generation)
     }
 
-    /// Whether there is a generation.
+    /// Returns whether the generation exists.
     fn exists(&self, generation: u64) -> bool;
 
-    /// Where a generation is, for the operator.
+    /// Returns the location of a generation, for messages to the operator.
     fn place(&self, generation: u64) -> String;
 
-    /// Removes the files of all other generations. Those that are still open stay until
-    /// the next call.
+    /// Removes the files of all generations but this one. A generation that is still open stays
+    /// until a later call.
     fn retain(&self, generation: u64);
 
     /// Removes the files of a generation that was never in use, unless it is still open.
@@ -62,19 +62,19 @@ pub trait Generations: Send + Sync {
     /// Removes the unfinished files of a closed generation that has passed its checks.
     fn remove_unfinished(&self, _generation: u64) {}
 
-    /// Copies an open generation into a data directory with this name, beside the generations.
+    /// Copies an open generation into a data directory called `name`, beside the generations.
     ///
     /// # Errors
-    /// Those of the file system. An earlier copy stays then.
+    /// A file system error. An earlier copy is then left in place.
     fn keep_copy(&self, _generation: u64, _name: &str) -> io::Result<()> {
         Ok(())
     }
 
-    /// Creates a file without a name beside the generations, for a snapshot that must be complete
-    /// before it can be read.
+    /// Creates an unnamed temporary file beside the generations, to buffer a snapshot that must be
+    /// complete before it can be read.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// A file system error.
     fn scratch_file(&self) -> io::Result<File> {
         tempfile::tempfile()
     }
@@ -85,12 +85,12 @@ pub struct RocksGenerations {
     parent: PathBuf,
     name: &'static str,
     options: Options,
-    /// Those that were opened, to tell whether they still are.
+    /// The engines that were opened, as weak references that show whether each is still open.
     opened: Mutex<BTreeMap<u64, Weak<Rocks>>>,
 }
 
 impl RocksGenerations {
-    /// The generations in a directory.
+    /// Manages the generations called `name` in the directory `parent`.
     pub fn new(parent: PathBuf, name: &'static str, options: Options) -> RocksGenerations {
         RocksGenerations { parent, name, options, opened: Mutex::default() }
     }
@@ -102,8 +102,8 @@ impl RocksGenerations {
         }
     }
 
-    /// Looks for lost files of the open generations. If there is one, this saves the rows for the
-    /// next start, and panics.
+    /// Checks the open generations for deleted or truncated files. If a file is lost, saves a copy
+    /// of the rows for the next startup, and panics.
     #[doc(hidden)]
     pub fn guard(&self) {
         // Opening or removing a large store takes seconds, and the caller has other duties.
@@ -111,23 +111,23 @@ impl RocksGenerations {
         opened.values().filter_map(Weak::upgrade).for_each(|engine| engine.guard());
     }
 
-    /// Does the same as [`Generations::open`] in a temporary copy of a damaged member, and first
-    /// restores what follows from the other files.
+    /// Opens a generation like [`Generations::open`], in a temporary copy of a damaged member's
+    /// directory. First rewrites RocksDB's `CURRENT` file, if there is only one MANIFEST.
     #[doc(hidden)]
     pub fn open_copy(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
-        // Opening reports what is still wrong.
+        // An error is ignored: `open` reports any damage that remains.
         restore_current(&self.directory(generation)).ok();
         self.open(generation)
     }
 
-    /// Tells whether a saved copy has to take the place of a generation.
+    /// Returns whether a generation is damaged or missing, and has a saved copy to replace it.
     fn needs_copy(&self, generation: u64) -> bool {
         let directory = self.directory(generation);
         let verified = || Rocks::inspect(&directory, self.options)?.verify();
         saved::path(&directory).exists() && verified().is_err()
     }
 
-    /// The generations that have a directory, in ascending order.
+    /// Returns the generations that have a directory, in ascending order.
     #[doc(hidden)]
     pub fn found(&self) -> Vec<u64> {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
@@ -161,14 +161,14 @@ impl RocksGenerations {
 
 impl Generations for RocksGenerations {
     fn open(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
-        // Locked for so long that `retain` does not meet a directory without an owner.
+        // The lock is held throughout, so that `retain` cannot remove a directory being opened.
         let mut opened = self.opened.lock();
         let directory = self.directory(generation);
         let adopted = if self.needs_copy(generation) { saved::adopt(&directory) } else { Ok(()) };
         let cleared = adopted.and_then(|()| saved::remove(&directory));
         cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
         let engine = Arc::new(Rocks::open(&directory, self.options)?);
-        // The raft log will name the generation, so a power cut may not take its directory.
+        // The raft log will name the generation, so its directory must survive a power cut.
         let synced = sync_directory(&self.parent);
         synced.map_err(|why| Damage::Io(format!("{}: {why}", self.parent.display())))?;
         opened.insert(generation, Arc::downgrade(&engine));
@@ -201,7 +201,7 @@ impl Generations for RocksGenerations {
     fn remove_unfinished(&self, generation: u64) {
         let directory = self.directory(generation);
         if free_bytes(&directory) < OPENING_BYTES && !saved::path(&directory).exists() {
-            // Opening reports what is wrong.
+            // An error is ignored: `open` reports it later.
             Rocks::remove_unlisted(&directory, self.options).ok();
         }
     }
@@ -230,17 +230,17 @@ pub struct MemoryGenerations {
 }
 
 impl MemoryGenerations {
-    /// None yet.
+    /// Creates an empty set of generations.
     pub fn new(options: Options) -> MemoryGenerations {
         MemoryGenerations { options, engines: Mutex::default() }
     }
 
-    /// A power cut: every generation is as it was when it was flushed last.
+    /// Simulates a power cut: every generation reverts to its last flush.
     pub fn crash(&self) {
         self.engines.lock().values().for_each(|engine| engine.crash());
     }
 
-    /// How many there are.
+    /// Returns the number of generations.
     pub fn count(&self) -> usize {
         self.engines.lock().len()
     }

@@ -1,4 +1,4 @@
-//! [`Headroom`]: space that a running store holds back for its next start.
+//! [`Headroom`]: disk space that a running store reserves for its next startup.
 //!
 //! A member that has filled its disk exits, and needs space to start, and to delete keys. The file
 //! has no name, so the end of the process frees it, also after a crash.
@@ -8,16 +8,17 @@ use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Enough for a flush on a tight disk, and for the rewrite of some of its tables.
+/// The most space to reserve: enough for one flush on a nearly full disk, and to rewrite some of
+/// the SST files.
 const BYTES_MAX: u64 = 8 << 20;
 
-/// The file, and its allocated bytes.
+/// An unnamed file that reserves disk space, and its allocated size in bytes.
 #[derive(Default)]
 pub(super) struct Headroom(Option<(File, u64)>);
 
 impl Headroom {
-    /// Grows towards its full size, and leaves at least as many of the spare bytes as it holds.
-    /// A file system without fallocate(2) has no headroom.
+    /// Grows the reservation towards `BYTES_MAX`, but leaves at least as much of the `spare` space
+    /// free as it reserves. A file system without fallocate(2) gets no reservation.
     pub(super) fn grow(&mut self, directory: &Path, spare: u64) {
         if self.0.is_none() {
             self.0 = tempfile::tempfile_in(directory).ok().map(|file| (file, 0));

@@ -1,7 +1,7 @@
 //! [`Memory`]: an engine without a disk, for tests and the simulator.
 //!
-//! It keeps what a disk would hold apart from what was only written, so that
-//! [`Memory::crash`] can leave exactly what a power cut leaves.
+//! The engine keeps durable rows apart from unsynced writes, so that [`Memory::crash`] loses
+//! exactly what a power cut would lose.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -17,21 +17,21 @@ type Rows = Vec<BTreeMap<Vec<u8>, Bytes>>;
 pub struct Memory {
     wal: bool,
     inner: Mutex<Inner>,
-    /// Once it is set, the engine is cold, and reports the number of keys of each prefetch here.
+    /// If set, `is_cold` is true, and each prefetch sends its number of keys to this channel.
     #[cfg(test)]
     pub(crate) prefetches: std::sync::OnceLock<std::sync::mpsc::SyncSender<usize>>,
 }
 
 struct Inner {
     rows: Rows,
-    /// What a crash leaves.
+    /// The rows that survive a crash.
     durable: Rows,
-    /// Written since, in order.
+    /// The batches written since the last sync or flush, in order.
     unsynced: Vec<Batch>,
 }
 
 impl Memory {
-    /// An empty engine.
+    /// Creates an empty engine.
     pub fn new(options: Options) -> Memory {
         let rows: Rows = options.families.iter().map(|_| BTreeMap::new()).collect();
         let inner = Inner { durable: rows.clone(), rows, unsynced: Vec::new() };
@@ -43,13 +43,13 @@ impl Memory {
         }
     }
 
-    /// A power cut: what was not synced or flushed is gone.
+    /// Simulates a power cut: all writes that were not synced or flushed are lost.
     pub fn crash(&self) {
         self.tear(0);
     }
 
-    /// A power cut in the middle of a write: of the batches that were not synced
-    /// the first `whole` ones are there, and none behind them.
+    /// Simulates a power cut during a write: the first `whole` unsynced batches survive, and the
+    /// later ones are lost.
     pub fn tear(&self, whole: usize) {
         assert!(self.wal || whole == 0, "without a write-ahead log only a flush is durable");
         let mut inner = self.lock();
@@ -109,7 +109,7 @@ impl Engine for Memory {
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        // A copy, so that a visit may use the engine.
+        // The rows are copied so that `visit` can call the engine without a deadlock.
         let rows: Vec<(Vec<u8>, Bytes)> = {
             let inner = self.lock();
             let within = within(&inner.rows[usize::from(family.0)], from, to);
@@ -168,7 +168,8 @@ impl Engine for Memory {
     }
 }
 
-/// Copies the first families of an engine that is not written meanwhile.
+/// Copies `families` into memory. They must be the engine's first families, in order, and the
+/// engine must not be written meanwhile.
 pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Frozen> {
     let rows = |family: &Family| {
         let mut rows = BTreeMap::new();
@@ -181,7 +182,7 @@ pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Froze
     Box::new(Copied(families.iter().map(rows).collect()))
 }
 
-/// All rows at some moment.
+/// A point-in-time copy of all rows, in memory.
 struct Copied(Rows);
 
 impl Frozen for Copied {

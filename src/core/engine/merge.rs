@@ -1,32 +1,32 @@
-//! Chooses small tables for RocksDB to merge.
+//! Chooses small tables (SST files) for RocksDB to merge.
 //!
 //! RocksDB rewrites only tables whose keys overlap. The keys of revisions ascend, so the table of a
 //! flush overlaps no other one and stays a file of its own, however small it is. A quiet member
 //! flushes twice a minute.
 //!
-//! - A run of neighbours is merged when it has enough tables, and is small enough to be rewritten
-//!   between two flushes. The larger tables of a busy member never form one.
-//! - The first table of a run has at most half of its bytes. So a table is rewritten only when that
-//!   doubles its size, and not for each few rows that follow it.
-//! - A small table with the deletions of a purge may span gigabytes on the levels below. A run that
-//!   would bring those in is left to RocksDB.
+//! - A run of adjacent tables is merged when it has enough tables, and is small enough to be
+//!   rewritten between two flushes. The larger tables of a busy member never form such a run.
+//! - The first table of a run holds at most half of the run's bytes. So a table is rewritten only
+//!   when that doubles its size, and not whenever a few rows follow it.
+//! - A small table with the tombstones of a purge may overlap gigabytes on the levels below. A run
+//!   whose merge would rewrite those is left to RocksDB.
 
 use std::ops::Range;
 
-/// The fewest tables that are merged.
+/// The minimum number of SST files in one merge.
 const TABLES_MIN: usize = 16;
-/// The most: the flusher waits until their files are deleted.
+/// The maximum number of SST files in one merge. The flusher waits until they are deleted.
 const TABLES_MAX: usize = 2048;
-/// The most bytes in a run.
+/// The maximum total size of the SST files in one run, in bytes.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// The most bytes in a run and in the tables of other levels that RocksDB rewrites with it.
+/// The most bytes that one merge may rewrite: the run, and the tables it overlaps on other levels.
 const REWRITTEN_BYTES_MAX: u64 = 128 << 20;
 
-/// The free space that a merge leaves. RocksDB stops taking writes if a merge fills the disk.
+/// The free bytes that a merge must leave. RocksDB rejects all writes once a merge fills the disk.
 pub(super) const FREE_BYTES_MIN: u64 = 32 << 20;
 
-/// A file of sorted rows.
+/// The metadata of an SST file: one of RocksDB's files of sorted rows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Table {
     pub(super) family: String,
@@ -37,8 +37,8 @@ pub(super) struct Table {
     pub(super) deletions: u64,
 }
 
-/// Returns one table that stands for the next run to merge, if there is one. Its bytes are all that
-/// the merge rewrites.
+/// Returns the next run of tables to merge, if any, described as one `Table` with the run's key
+/// range. Its `bytes` are the total that the merge rewrites.
 pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
     tables.sort_by(|a, b| {
         (&a.family, a.level, &a.first_key).cmp(&(&b.family, b.level, &b.first_key))
@@ -50,7 +50,8 @@ pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
     })
 }
 
-/// Finds the first run of one level that is cheap enough, given all levels of its family.
+/// Finds the first run in `level` that is cheap enough to merge. `levels` are all levels of its
+/// column family.
 fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
     let sizes: Vec<_> = level.iter().map(|table| table.bytes).collect();
     let mut from = 0;
@@ -72,8 +73,8 @@ fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
     }
 }
 
-/// Returns the bytes that a merge of these keys rewrites at most. It goes from the first level to
-/// the last, and each table that it meets widens the range for the levels below.
+/// Returns an upper bound on the bytes that a merge of the key range rewrites. The merge goes from
+/// the first level to the last, and each table that it overlaps widens the range for lower levels.
 fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'a [u8]) -> u64 {
     let mut bytes = 0;
     for &level in levels {
@@ -93,7 +94,7 @@ fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'
     bytes
 }
 
-/// Finds the first run among the sizes of neighbouring tables.
+/// Returns the index range of the first mergeable run, given the sizes of adjacent tables.
 fn find_run(sizes: &[u64]) -> Option<Range<usize>> {
     for start in 0..(sizes.len() + 1).saturating_sub(TABLES_MIN) {
         let (mut count, mut bytes) = (0, 0);
@@ -115,12 +116,13 @@ mod tests {
     use super::*;
     use crate::engine::{Batch, Engine as _, Family, Options, Rocks};
 
-    /// Returns the tables that flushes of these sizes leave, and how many bytes were rewritten.
+    /// Simulates flushes of these sizes. Returns the final table sizes and the total bytes
+    /// rewritten.
     fn flush_all(flushes: impl Iterator<Item = u64>) -> (Vec<u64>, u64) {
         let (mut sizes, mut rewritten) = (Vec::new(), 0);
         for flush in flushes {
             sizes.push(flush);
-            // Earlier tables had their turn.
+            // Earlier tables were already considered.
             let from = sizes.len().saturating_sub(64);
             while let Some(run) = find_run(&sizes[from..]) {
                 let bytes = sizes.drain(from + run.start..from + run.end).sum();

@@ -2,17 +2,18 @@
 //!
 //! A member has two engines, each in its own directory. The log engine syncs every batch. The
 //! state engine has no write-ahead log, because the raft log serves as one; it becomes durable by
-//! atomic flushes of all its families. The state engine is [`Rocks`]. The log engine
-//! (`raft_log/`) begins on it too, and moves to append-only files (`segments/`). Tests use
-//! [`Memory`], which can simulate a crash.
+//! atomic flushes of all its families. The state engine is [`Rocks`]. The log engine (`raft_log/`)
+//! starts on RocksDB too, and later moves to append-only files (`segments/`). Tests use [`Memory`],
+//! which can simulate a crash.
 //!
 //! - A batch is atomic, and batches take effect in the order in which they are written.
-//! - After a crash an engine is exactly at some batch: at or after the last synced one with a
-//!   write-ahead log, at or after the last flush without. Discarded rows are the exception.
+//! - After a crash an engine holds exactly a prefix of its batches. With a write-ahead log, that
+//!   includes the last synced batch; without one, the last flush. Discarded rows are the exception.
 //! - Only opening returns an error. A later disk failure panics, and `replica/crash.rs` stops
 //!   the member.
 //!
-//! A start inspects both engines, and changes no file before [`Engine::resume`].
+//! At startup the member inspects both engines read-only, and changes no file before
+//! [`Engine::resume`].
 //!
 //! `generations.rs` manages the successive state engines of a member. `wal.rs` removes a torn write
 //! after a power failure, `durable.rs` tells such a write from damage, and `saved.rs` rescues a
@@ -63,110 +64,110 @@ pub use self::rocks::Rocks;
 pub use self::scrub::{Flaw, Throttle};
 pub use self::space::{Space, free_bytes};
 
-/// The answer of [`Engine::span_room`].
+/// The result of [`Engine::span_room`]: whether the disk has space to rewrite a key range.
 #[doc(hidden)]
 pub enum SpanRoom {
-    /// The disk has room to replace rows of so many bytes.
+    /// The disk has space to replace this many bytes of rows.
     Bytes(u64),
-    /// A compaction runs. The call has waited for it, and may be repeated at once.
+    /// A RocksDB compaction is running. The call has already waited, and may be retried at once.
     Busy,
-    /// A snapshot, a scrub or damage keeps the old rows.
+    /// A snapshot, a scrub or a damaged table prevents freeing the space of the old rows.
     Held,
 }
 
-/// One of the families named when the engine was opened, by position.
+/// A column family, identified by its position in `Options::families`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Family(pub u8);
 
-/// What kind of engine to open.
+/// The column families and the durability mode of an engine.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The names of the families; a name is never reused for other rows.
+    /// The names of the column families. A name is never reused for other rows.
     pub families: &'static [&'static str],
-    /// True: a write-ahead log, synced on demand. False: durable by flush only.
+    /// Whether the engine has a write-ahead log. Without one, only a flush makes writes durable.
     pub wal: bool,
 }
 
-/// Why an engine cannot be opened.
+/// The reason why an engine cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum Damage {
-    /// Another process has it open.
+    /// Another process has the engine at this path open.
     #[error("{0} is in use by another process")]
     Locked(String),
-    /// What is on disk is not what was written.
+    /// The data on disk differs from the data that was written.
     #[error("{0}")]
     Corrupt(String),
-    /// The disk or its permissions refuse.
+    /// An I/O or permission error occurred.
     #[error("{0}")]
     Io(String),
 }
 
-/// Damage that the inspection of an engine has skipped. The first family lacks its rows up to the
-/// damage; the other families are complete.
+/// Damage that was skipped when an engine was inspected. The first column family (the raft entries)
+/// lacks its rows up to the damage; the other families are complete.
 #[derive(Clone, Debug)]
 pub struct Gap {
     /// The last key that the first family had, as a big-endian number; 0 if it had no rows.
     pub(crate) last_key: u64,
-    /// The damage, in words.
+    /// A description of the damage.
     pub(crate) damage: String,
 }
 
-/// A row in order: visits may stop early.
+/// The callback of a scan. It gets the key and value of each row in order, and may stop the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Ordered bytes on disk. Methods panic when the disk fails.
+/// A sorted key-value store with column families. Its methods panic when the disk fails.
 pub trait Engine: Send + Sync {
-    /// The value of a key.
+    /// Returns the value of a key, if the key exists.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
-    /// The values of many keys, in their order.
+    /// Returns the values of several keys, in the order of the keys.
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>>;
 
-    /// Tells whether reads of keys have waited for the disk of late (`prefetch.rs`).
+    /// Returns whether recent point reads have missed the page cache (`prefetch.rs`).
     #[doc(hidden)]
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Reads keys into the cache, several at a time. It leaves a failure to the next read.
+    /// Reads keys into the cache in parallel. Errors are ignored: the next normal read hits them.
     #[doc(hidden)]
     fn prefetch(&self, _family: Family, _keys: &[&[u8]]) {}
 
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
-    /// Does the same as [`Engine::scan`] for a caller that will visit megabytes.
+    /// Scans like [`Engine::scan`], with readahead for a caller that will visit megabytes.
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.scan(family, from, to, visit);
     }
 
-    /// Does the same as [`Engine::scan`], and ignores checksums. The rows may be wrong.
+    /// Scans like [`Engine::scan`], without verifying checksums. The rows may be corrupt.
     #[doc(hidden)]
     fn scan_unverified(&self, family: Family, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
         self.scan(family, from, Some(to), visit);
     }
 
-    /// Takes a batch; on return it is visible, not yet durable.
+    /// Writes a batch. On return the batch is visible to reads, but not yet durable.
     fn write(&self, batch: Batch);
 
-    /// Takes a batch; on return it and all before it are durable. Only for an
-    /// engine with a write-ahead log.
+    /// Writes a batch and fsyncs. On return the batch and all earlier batches are durable. Requires
+    /// an engine with a write-ahead log.
     fn write_synced(&self, batch: Batch);
 
-    /// Makes all that was written before the call durable, over all families at
-    /// once.
+    /// Makes all earlier writes durable, atomically across all column families.
     fn flush(&self);
 
     /// Gives the space of deleted rows back to the file system.
     fn compact(&self);
 
-    /// Tells whether rows can be replaced, and [`Engine::compact_span`] would free their space.
+    /// Returns how many bytes of rows can be replaced now, such that [`Engine::compact_span`] would
+    /// free the space of the old rows.
     #[doc(hidden)]
     fn span_room(&self, _family: Family) -> SpanRoom {
         SpanRoom::Bytes(u64::MAX)
     }
 
-    /// Gives back the space of the replaced rows from one key up to and including another.
+    /// Frees the space of the replaced rows in an inclusive key range.
     #[doc(hidden)]
     fn compact_span(&self, _family: Family, _first: &[u8], _last: &[u8]) {}
 
@@ -176,71 +177,71 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// On a tight disk, gives some space of deleted rows back (`rewrites.rs`); the other rows have
-    /// about this size. Returns whether the caller should call it again at once.
+    /// Frees some of the space of deleted rows if the disk is low on space (`rewrites.rs`), given
+    /// the approximate size of the live rows. Returns whether to call again at once.
     fn reclaim(&self, _live_bytes: u64) -> bool {
         false
     }
 
-    /// Tells whether a nearly full disk has deleted rows that [`Engine::reclaim`] has not tried
-    /// yet. It cannot while the engine is frozen.
+    /// Returns whether the disk is nearly full and has deleted rows that [`Engine::reclaim`] has
+    /// not yet tried to free. Reclaiming is impossible while the engine is frozen.
     #[doc(hidden)]
     fn awaits_reclaim(&self, _live_bytes: u64) -> bool {
         false
     }
 
-    /// Counts the frozen copies of the engine.
+    /// Returns the number of open `Frozen` views of the engine.
     #[doc(hidden)]
     fn frozen_count(&self) -> u64 {
         0
     }
 
-    /// Gives back the space of the rows up to and including `last`, as far as that is cheap. Any
-    /// of them may stay until a later call, also with an older value, so the caller must have
-    /// recorded durably that they do not count. Only for an engine with a write-ahead log.
+    /// Frees the space of the rows up to and including `last`, as far as that is cheap. Any of
+    /// those rows may remain until a later call, even with an older value, so the caller must have
+    /// recorded durably that they are obsolete. Requires an engine with a write-ahead log.
     fn discard(&self, family: Family, last: &[u8]) {
         self.write_synced(Batch::deleting_up_to(family, last));
     }
 
-    /// All families as they are now, between two batches; writes go on.
+    /// Returns a consistent view of all column families as they are now. Writes continue.
     fn freeze(&self) -> Box<dyn Frozen + '_>;
 
-    /// Does the same for a holder that outlives the call, if the engine can.
+    /// Returns a view like `freeze` that keeps the engine open, or `None` if that is unsupported.
     #[doc(hidden)]
     fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
         None
     }
 
-    /// Bytes on disk.
+    /// Returns the size of the engine on disk, in bytes.
     fn disk_bytes(&self) -> u64;
 
-    /// Bytes that the file system has left.
+    /// Returns the free space of the engine's file system, in bytes.
     fn free_bytes(&self) -> u64;
 
-    /// The text of the first panic that the disk has caused, on any thread.
+    /// Returns the message of the first panic that a disk failure has caused, on any thread.
     fn failure(&self) -> Option<String> {
         self.panic().map(|panic| panic.text)
     }
 
-    /// Panics as for a damaged file, because of rows that make no sense.
+    /// Panics as for a damaged file. Called when the caller finds rows that are invalid.
     #[doc(hidden)]
     fn fail(&self, why: &str) -> ! {
         panic!("{why}")
     }
 
-    /// Tells whether the last run of an inspected engine has read damage.
+    /// Returns whether the previous process that had this engine open read damaged data.
     #[doc(hidden)]
     fn has_read_damage(&self) -> bool {
         false
     }
 
-    /// Tells whether a scrub has found a damaged table, so that no table is rewritten.
+    /// Returns whether a scrub has found a damaged SST file. No SST file is rewritten after that.
     #[doc(hidden)]
     fn has_damaged_table(&self) -> bool {
         false
     }
 
-    /// The first panic with its cause.
+    /// Returns the engine's first panic with its cause, if there was one.
     #[doc(hidden)]
     fn panic(&self) -> Option<Panic> {
         None
@@ -255,28 +256,29 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Tells whether the start has cut off an incomplete record, as a power cut leaves it.
+    /// Returns whether a torn write, as left by a power cut, was removed at startup.
     #[doc(hidden)]
     fn was_torn(&self) -> bool {
         false
     }
 
-    /// The damage that was skipped in an engine that is only inspected so far.
+    /// Returns the damage that the inspection skipped, while the engine is not yet resumed.
     fn gap(&self) -> Option<Gap> {
         None
     }
 
-    /// Makes an inspected engine writable, and does the same as [`Engine::write_synced`]. A [`Gap`]
-    /// becomes permanent together with the batch, which puts no row of the first family.
+    /// Makes an inspected engine writable, and writes `batch` like [`Engine::write_synced`]. A
+    /// [`Gap`] becomes permanent together with the batch, which must put no row of the first
+    /// family.
     ///
     /// # Errors
-    /// The disk or its permissions refuse.
+    /// An I/O or permission error.
     fn resume(&self, batch: Batch) -> Result<(), Damage> {
         self.write_synced(batch);
         Ok(())
     }
 
-    /// Tells whether [`Engine::upgrade`] has work to do, and the disk space for it.
+    /// Returns whether [`Engine::upgrade`] has work to do, and enough disk space for it.
     fn can_upgrade(&self) -> bool {
         false
     }
@@ -286,22 +288,22 @@ pub trait Engine: Send + Sync {
     fn upgrade(&self) {}
 }
 
-/// An engine as it was at some moment. What is deleted since takes space for as
-/// long as this lives.
+/// A read-only, point-in-time view of an engine. Rows that are deleted later keep their disk space
+/// until the view is dropped.
 pub trait Frozen {
-    /// The value of a key.
+    /// Returns the value of a key, if the key exists.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
-    /// Does the same as [`Frozen::scan`] for a caller that will visit megabytes.
+    /// Scans like [`Frozen::scan`], with readahead for a caller that will visit megabytes.
     #[doc(hidden)]
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.scan(family, from, to, visit);
     }
 
-    /// Panics as for a damaged file, because of rows that make no sense.
+    /// Panics as for a damaged file. Called when the caller finds rows that are invalid.
     #[doc(hidden)]
     fn fail(&self, why: &str) -> ! {
         panic!("{why}")

@@ -1,9 +1,10 @@
 //! Changes files only in the directories that this process has opened.
 //!
-//! A volume that is mounted over a running member has files with the same names. So the member
-//! takes a [`Pin`] of each of its directories, and changes files with the functions here. Below a
-//! pinned path they work in the pinned directory, and fail once the path names another one.
-//! Elsewhere they equal those of `std::fs`, which `tests/tidy.rs` bans where a member writes.
+//! A volume that is mounted over a running member's directory has files with the same names. So the
+//! member holds a [`Pin`] for each of its directories, and changes files through this module. Below
+//! a pinned path, the functions work in the pinned directory, and fail once the path names another
+//! directory. Elsewhere they equal those of `std::fs`, which `tests/tidy.rs` bans in code where a
+//! member writes.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -20,7 +21,7 @@ use super::directory::Directory;
 
 static PINS: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
 
-/// Ties a path to its directory, until the last clone is dropped.
+/// Binds a path to the directory that it named when opened, until the last clone is dropped.
 pub type Pin = Arc<Directory>;
 
 /// A path that leads into the pinned directory for as long as this value lives.
@@ -30,7 +31,8 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Returns an error with the path that the operator knows. Those of `tempfile` name this one.
+    /// Replaces the `/proc/self/fd/N` path in an error with the configured path. Errors of
+    /// `tempfile` include the path.
     pub fn explain(&self, why: io::Error) -> io::Error {
         match self.pin.as_ref().filter(|_| why.get_ref().is_some()) {
             Some(pin) => io::Error::new(why.kind(), pin.shown(&why.to_string())),
@@ -47,23 +49,23 @@ impl Deref for Resolved {
     }
 }
 
-/// Remembers a directory of backups or of an archive between its uses. Unlike a [`Pin`], it lets
-/// the operator unmount the disk.
+/// Remembers the identity of a backup or archive directory between uses. Unlike a [`Pin`], it holds
+/// no descriptor, so the operator can unmount the disk.
 #[derive(Clone, Debug, Default)]
 pub struct Bookmark(Arc<Mutex<Option<Place>>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
-    /// The device, the mount and the file system of the directory, or else of its nearest ancestor.
-    /// The next mount can get the first two again.
+    /// The device, mount ID and file system ID of the directory, or of its nearest existing
+    /// ancestor. A later mount can reuse the first two.
     mount: [u64; 3],
     inode: Option<u64>,
 }
 
 impl Bookmark {
-    /// Checks that a path names the directory of the last call, and pins it if it exists. Another
-    /// directory passes if `is_own` finds this member's files there, or if it is a new, empty one
-    /// on the same mount.
+    /// Checks that a path names the same directory as at the last call, and pins the directory if
+    /// it exists. A different directory passes if `is_own` finds this member's files there, or if
+    /// it is new, empty and on the same mount.
     pub fn check(&self, path: &Path, is_own: impl FnOnce() -> bool) -> io::Result<Option<Pin>> {
         check(path)?;
         let pin = path.is_dir().then(|| pin(path)).transpose()?;
@@ -85,7 +87,7 @@ impl Place {
     fn of(path: &Path) -> io::Result<Place> {
         let existing = path.ancestors().find(|it| it.exists()).unwrap_or(Path::new("."));
         let found = fs::metadata(existing)?;
-        // Bind mounts share a device. Linux names the mount from 5.8 on.
+        // Bind mounts share a device. Linux reports the mount ID from 5.8 on.
         let mount = statx(CWD, existing, AtFlags::empty(), StatxFlags::MNT_ID);
         let id = statvfs(existing).map_or(0, |it| it.f_fsid);
         let mount = [found.dev(), mount.map_or(0, |it| it.stx_mnt_id), id];
@@ -93,7 +95,7 @@ impl Place {
     }
 }
 
-/// Pins an existing directory, or shares the pin that it has.
+/// Pins an existing directory, or returns its current pin.
 pub fn pin(path: &Path) -> io::Result<Pin> {
     let via = inside(path)?;
     if let Some(pin) = find(path).filter(|pin| pin.path == path) {
@@ -106,12 +108,12 @@ pub fn pin(path: &Path) -> io::Result<Pin> {
     Ok(pin)
 }
 
-/// Checks the pinned directory that contains a path, if there is one.
+/// Checks that the pinned directory above a path, if there is one, has not been replaced.
 pub fn check(path: &Path) -> Result<(), Changed> {
     find(path).map_or(Ok(()), |pin| pin.check())
 }
 
-/// Returns the path with which a file or a directory is created, renamed or removed.
+/// Returns the path to use for creating, renaming or removing `path` within its pinned parent.
 pub fn resolve(path: &Path) -> io::Result<Resolved> {
     check(path)?;
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return inside(path) };
@@ -120,7 +122,7 @@ pub fn resolve(path: &Path) -> io::Result<Resolved> {
     Ok(resolved)
 }
 
-/// Returns the path for work inside a directory.
+/// Returns the path to use for working inside `directory`, through its pin if it has one.
 pub fn inside(directory: &Path) -> io::Result<Resolved> {
     let Some(pin) = find(directory) else {
         return Ok(Resolved { path: directory.to_owned(), pin: None });

@@ -1,8 +1,8 @@
-//! Reads of rows that the page cache does not have.
+//! Detects page cache misses, and then prefetches rows in parallel.
 //!
 //! RocksDB reads the blocks of a batch one after the other, and a network volume takes a
-//! millisecond for each. So while an engine is cold, threads first read the rows into its cache. A
-//! warm engine starts none, and its callers read on their own threads, which costs less.
+//! millisecond for each. So while an engine is cold (it has had a recent miss), extra threads first
+//! read the rows into its cache. A warm engine starts no threads, which costs less.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, Builder};
@@ -12,21 +12,22 @@ use parking_lot::Mutex;
 
 use crate::budget;
 
-/// A read that takes longer may have waited for the disk.
+/// The duration above which a read may have waited for the disk.
 const SLOW: Duration = Duration::from_micros(200);
-/// How long an engine is cold after such a wait, and how often a wait is confirmed.
+/// How long an engine counts as cold after a page cache miss. `CONFIRM_EVERY` is the minimum
+/// interval between two checks of whether a slow read was such a miss.
 const COLD_FOR: Duration = Duration::from_secs(1);
 const CONFIRM_EVERY: Duration = Duration::from_millis(50);
-/// The reads of one caller at a time. They wait behind the writes of a compaction, and a sync of
-/// the raft log may wait behind them.
+/// The bounds on one caller's concurrent prefetch reads. The reads queue after a compaction's
+/// writes, and an fsync of the raft log may queue after the reads.
 const READS_MIN: usize = 8;
 const READS_MAX: usize = 32;
-/// The rows for which a further thread is worth its start.
+/// The number of rows that justifies starting one more prefetch thread.
 const ROWS_EACH: usize = 8;
-/// If so many first rows are in memory, the others are not prefetched.
+/// The number of rows that are read first, as a sample. If all are cached, nothing is prefetched.
 const SAMPLE_ROWS: usize = 8;
 
-/// Knows whether reads have waited for the disk of late.
+/// Tracks whether recent reads have missed the page cache and waited for the disk.
 #[derive(Default)]
 pub(super) struct Misses {
     may_be_cold: AtomicBool,
@@ -61,7 +62,9 @@ impl Misses {
         (found, is_slow)
     }
 
-    /// A busy processor makes reads slow too. Without the kernel's count, the time decides.
+    /// Records a slow read as a cache miss if the process's count of bytes read from disk has
+    /// changed, since a busy CPU also makes reads slow. Without that count, any slow read is a
+    /// miss.
     fn confirm(&self, now: Instant, disk_bytes: impl FnOnce() -> Option<u64>) {
         let Some(mut last) = self.last.try_lock() else { return };
         if last.check.is_none_or(|at| at + CONFIRM_EVERY <= now) {
@@ -74,7 +77,7 @@ impl Misses {
         }
     }
 
-    /// Reads keys one by one until one is slow, and then the rest at the same time.
+    /// Reads keys one by one until a read is slow, and then reads the rest in parallel.
     pub(super) fn prefetch(&self, keys: &[&[u8]], read: &(dyn Fn(&[u8]) + Sync)) {
         let first = keys.iter().take(SAMPLE_ROWS).position(|key| self.timed(|| read(key)).1);
         let Some(rest) = first.map(|at| &keys[at + 1..]) else { return };
@@ -87,7 +90,7 @@ impl Misses {
         let readers = (rest.len() / ROWS_EACH).min(budget::scaled(READS_MAX)).max(READS_MIN);
         thread::scope(|scope| {
             for _ in 1..rest.len().min(readers) {
-                // The others do the work of a thread that cannot be started.
+                // If a thread cannot be started, the other threads do its work.
                 Builder::new().name("kat-prefetch".to_owned()).spawn_scoped(scope, work).ok();
             }
             work();

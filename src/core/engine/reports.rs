@@ -1,4 +1,4 @@
-//! Reports the errors of engines: a file system that refuses the store, or a damaged store.
+//! Turns engine errors into reports for the operator: a file system problem, or a damaged store.
 //!
 //! The advice for damage is to replace the member, which is wrong for intact data on a read-only
 //! or disconnected volume.
@@ -7,7 +7,7 @@ use super::Damage;
 use super::pinned::Changed;
 use kat_proto::report::{Kind, Report, damaged};
 
-/// Errors of the system that say nothing about the data in a file.
+/// OS error messages that indicate a file system problem, and say nothing about a file's data.
 const REFUSALS: [&str; 8] = [
     "Read-only file system",
     "Operation not permitted",
@@ -19,7 +19,7 @@ const REFUSALS: [&str; 8] = [
     "Cannot allocate memory",
 ];
 
-/// Reports a storage engine that does not open.
+/// Returns the operator's report for a storage engine that cannot be opened.
 pub fn engine_failure(why: &Damage) -> Report {
     match why {
         Damage::Io(text) if REFUSALS.iter().any(|refusal| text.contains(refusal)) => {
@@ -31,7 +31,7 @@ pub fn engine_failure(why: &Damage) -> Report {
             let what = format!("{path} is in use by another process");
             Kind::LOCKED.report(what, "stop the process that uses it")
         }
-        // The text of a lock, after `Unusable` has carried it.
+        // A `Damage::Locked` error that was turned into text on its way through `Unusable`.
         Damage::Io(text) if text.ends_with(&Damage::Locked(String::new()).to_string()) => {
             Kind::LOCKED.report(text, "stop the process that uses it")
         }
@@ -62,7 +62,7 @@ impl From<&Changed> for Report {
     }
 }
 
-/// Whether the system refused a write for want of space.
+/// Returns whether an error message means that the disk is full or the quota is exceeded.
 fn is_full(text: &str) -> bool {
     text.contains("No space left") || text.contains("Disk quota exceeded")
 }

@@ -1,14 +1,16 @@
-//! Rewrites the tables of a store within the free space of its disk.
+//! Compacts the tables (SST files) of a store within the free space of its disk.
 //!
-//! RocksDB begins a compaction whether or not its output fits, and takes no more writes once one
-//! has filled the disk. It also keeps deleted rows for as long as no new ones arrive. So on a tight
-//! disk its own compactions are off, and the flusher asks for small ones, which are called steps.
+//! RocksDB begins a compaction whether or not its output fits, and rejects all writes once one has
+//! filled the disk. It also keeps deleted rows for as long as no new ones arrive. So when the disk
+//! is low on space, automatic compactions are off, and the flusher runs small manual compactions,
+//! which are called steps.
 //!
-//! - A step moves one range of keys down to the last level, where deletions remove their rows.
-//! - It begins only if what it writes takes at most three quarters of the free space.
-//! - RocksDB's sizes shrink with the free space. The first level is then above the last one, and
-//!   the deletions of a purge are cut at the tables of their rows: each piece is a step.
-//! - A frozen engine keeps its rows in every rewrite, so no step frees space meanwhile.
+//! - A step moves one key range down to the last level, where tombstones remove their rows.
+//! - A step begins only if its output needs at most three quarters of the free space.
+//! - RocksDB's table and level sizes shrink with the free space. The base level is then above the
+//!   last level, and the tombstones of a purge are split at the boundaries of the tables that hold
+//!   their rows. Each part is one step.
+//! - Every rewrite keeps the rows that a frozen view can see, so no step frees space meanwhile.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -21,50 +23,56 @@ use super::merge::{self, Table};
 use super::rocks_options::{LEVEL_BYTES, state_memtable_bytes};
 use super::{Engine as _, Family, Rocks, SpanRoom};
 
-/// More than RocksDB rewrites at once, also in tables that earlier releases have left.
+/// An upper bound on the bytes of one RocksDB compaction, also with tables of earlier releases.
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
-/// The space for the writes of clients during such a compaction.
+/// The disk space, in bytes, that is left for client writes during an automatic compaction.
 const MARGIN_BYTES: u64 = 256 << 20;
-/// With less free space, steps are urgent. A node needs about as much to take writes again.
+/// The free bytes below which reclaiming space is urgent. A node needs about this much free space
+/// to accept writes again.
 const NEARLY_FULL_BYTES: u64 = 128 << 20;
-/// Tables grow by less without a purge, through rows that are written again.
+/// The minimum bytes of deleted rows that make reclaiming urgent. Without a purge, overwritten rows
+/// grow the tables by less.
 const URGENT_BYTES_MIN: u64 = 1 << 20;
-/// RocksDB's defaults: the size of a table, the tables of level 0, and the last level.
+/// RocksDB's defaults: the target size of an SST file, the number of level-0 files that triggers a
+/// compaction, and the number of the last level.
 const TABLE_BYTES: u64 = 64 << 20;
 const FLUSHED_TABLES_MAX: usize = 4;
 const LAST_LEVEL: i32 = 6;
-/// The most steps between two flushes, which the raft log waits for.
+/// The most manual compactions between two flushes. Truncating the raft log waits for the flush.
 const STEPS_MAX: usize = 64;
-/// The longest wait for the end of a rewrite: a long compaction may have begun after it.
+/// The longest wait for a rewrite's cleanup, in microseconds. The wait is limited because a long
+/// compaction may have begun after the rewrite.
 const CLEANUP_MICROS_MAX: u64 = 2_000_000;
-/// More than a deletion takes in a table.
+/// An upper bound on the size of one tombstone in an SST file, in bytes.
 const DELETION_BYTES: u64 = 32;
 
 /// The first and the last key of a range.
 type Span<'a> = (&'a [u8], &'a [u8]);
 
-/// The state between two calls of [`Rocks::reclaim_space`].
+/// The state that manual compactions keep between two calls of [`Rocks::reclaim_space`].
 #[derive(Default)]
 pub(super) struct Steps {
     pub(super) compactions: Compactions,
-    /// The tables whose step did not fit. They wait until all others had their turn.
+    /// The tables whose compaction did not fit on the disk. They are retried after all other
+    /// tables.
     unfit: BTreeSet<Table>,
     headroom: Headroom,
 }
 
-/// The state of RocksDB's own compactions.
+/// Whether RocksDB's automatic compactions are on.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Compactions {
     #[default]
     Automatic,
-    /// Off, until the tables are known.
+    /// Automatic compactions are off until the store is open and the size of its tables is known.
     Suspended,
-    /// Off; steps write tables of this size.
+    /// Automatic compactions are off. Manual compactions write SST files of this many bytes.
     InSteps(u64),
 }
 
 impl Compactions {
-    /// Returns the state in which a store is opened: RocksDB would begin to compact at once.
+    /// Returns the mode in which to open a store with `free` bytes of disk space. By default,
+    /// RocksDB would begin to compact at once.
     pub(super) fn at_start(free: u64) -> Compactions {
         match Compactions::of(free, u64::MAX) {
             Compactions::Automatic => Compactions::Automatic,
@@ -81,7 +89,7 @@ impl Compactions {
 }
 
 impl Rocks {
-    /// Adapts RocksDB to the free space.
+    /// Switches between automatic and manual compactions, and sets their sizes, by the free space.
     pub(super) fn regulate(&self, compactions: &mut Compactions) {
         let wanted = Compactions::of(self.free_bytes(), self.table_bytes());
         if std::mem::replace(compactions, wanted) != wanted {
@@ -89,14 +97,15 @@ impl Rocks {
         }
     }
 
-    /// Sets the sizes of a family. RocksDB does not split a compaction of up to `whole_bytes`.
+    /// Sets a column family's compaction mode and its table, level and memtable sizes. RocksDB will
+    /// not split a compaction of up to `whole_bytes`.
     fn tune(&self, family: &str, compactions: Compactions, whole_bytes: u64) {
         let numbers = match compactions {
             Compactions::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
             _ => [0, TABLE_BYTES, LEVEL_BYTES, LEVEL_BYTES],
         };
         let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
-        // Limits the rows that wait while the flusher takes steps: the next start must write them.
+        // Limits the unflushed rows during manual compactions: the next startup must write them.
         let memtable = (numbers[2] + (2 << 20)).min(state_memtable_bytes() as u64).to_string();
         let options = [
             ("disable_auto_compactions", &*is_off),
@@ -105,11 +114,12 @@ impl Rocks {
             ("max_compaction_bytes", &compaction),
             ("write_buffer_size", &memtable),
         ];
-        // They take effect also if the disk has no room for RocksDB's record of them.
+        // The options take effect even if the disk has no space for RocksDB's OPTIONS file.
         self.db.set_options_cf(self.family(self.number(family)), &options).ok();
     }
 
-    /// Takes some steps if the disk is tight. Returns whether more of them would free space.
+    /// Runs some manual compactions if the disk is low on space. Returns whether more of them would
+    /// free space.
     pub(super) fn reclaim_space(&self, live_bytes: u64) -> bool {
         let steps = &mut *self.steps.lock();
         let has_more = self.take_steps(steps, live_bytes);
@@ -123,7 +133,8 @@ impl Rocks {
         has_more
     }
 
-    /// Tells whether steps are urgent. Deleted rows that no step could remove do not count.
+    /// Returns whether reclaiming space is urgent. Deleted rows that earlier manual compactions
+    /// could not remove do not count.
     pub(super) fn awaits_steps(&self, live_bytes: u64) -> bool {
         let (free, left) = (self.free_bytes(), self.unreclaimed.load(Ordering::Relaxed));
         free < NEARLY_FULL_BYTES
@@ -152,14 +163,14 @@ impl Rocks {
             let due = tables.iter().filter(|it| !unfit.contains(it));
             let due = due.filter(|it| self.is_due(it, &tables, reclaims));
             let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
-                // Those that did not fit may fit now.
+                // The tables that did not fit may fit now.
                 let has_more = !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
                 if reclaims && !has_more {
                     self.unreclaimed.store(self.deleted_bytes(live_bytes), Ordering::Relaxed);
                 }
                 return has_more;
             };
-            // Clients may take released space, so only a step that can win it back gets it.
+            // Clients may use up released headroom, so it goes only to a step that can regain it.
             let found = self.find_span(table, &tables, room, reclaims).or_else(|| {
                 (reclaims && 0 < table.deletions.min(headroom.bytes())).then_some(())?;
                 let found = self.find_span(table, &tables, room + headroom.bytes() / 4 * 3, true);
@@ -168,7 +179,7 @@ impl Rocks {
                     .inspect(|_| headroom.release())
             });
             if let Some((span, read)) = found {
-                // Half of the deletions of a table would leave half of its dead rows to write.
+                // Compacting only half of a table's tombstones would rewrite half of its dead rows.
                 let tune =
                     |bytes| (room < read).then(|| self.tune(&table.family, *compactions, bytes));
                 tune(read);
@@ -191,12 +202,13 @@ impl Rocks {
         match table.level {
             _ if reclaims && 0 < table.deletions => true,
             0 => FLUSHED_TABLES_MAX <= flushed.count(),
-            // The next deletions would be rewritten together with it.
+            // The next tombstones would otherwise be rewritten together with this table.
             level => level < LAST_LEVEL && table.deletions == 0 && level == self.first_level(table),
         }
     }
 
-    /// Finds a step that begins at a table and fits. Returns its span, and the bytes that it reads.
+    /// Finds a manual compaction that starts at `table` and fits in `room` bytes. Returns its key
+    /// range, and the bytes that it reads.
     fn find_span<'a>(
         &self,
         table: &'a Table,
@@ -206,7 +218,7 @@ impl Rocks {
     ) -> Option<(Span<'a>, u64)> {
         let tables = Vec::from_iter(tables.iter().filter(|it| it.family == table.family));
         let mut span = (&table.first_key[..], &table.first_key[..]);
-        // Only rows inside the span are sure to meet their deletions: a wider one may write less.
+        // Only rows inside the span are sure to meet their tombstones: a wider span may write less.
         loop {
             let inputs = inputs(&tables, self.first_level(table), span);
             let (read, widest) = (inputs.iter().map(|it| it.bytes).sum(), widen(span, &inputs));
@@ -218,11 +230,11 @@ impl Rocks {
         }
     }
 
-    /// Tells whether the rows that a step keeps fit into so many bytes.
+    /// Returns whether the output of compacting `inputs` over `span` fits in `room` bytes.
     fn fits(&self, inputs: &[&Table], span: Span<'_>, room: u64) -> bool {
         let beside = |it: &&Table| match widen(span, &[it]) == span {
             true => it.bytes.min(it.deletions * DELETION_BYTES),
-            // The deletions of its rows are on level 0 too, and so among the inputs.
+            // The tombstones for this table's rows are on level 0 too, and so among the inputs.
             false if it.level == 0 && it.deletions == 0 => {
                 self.live_bytes(&it.family, (&it.first_key, &it.last_key), it.bytes)
             }
@@ -232,7 +244,8 @@ impl Rocks {
         left.is_some_and(|left| self.live_bytes(&inputs[0].family, span, left) <= left)
     }
 
-    /// Adds up the rows of a span, until they exceed a limit.
+    /// Sums the sizes of the live rows in a key range, and stops once the sum exceeds `limit`
+    /// bytes.
     fn live_bytes(&self, family: &str, (first, last): Span<'_>, limit: u64) -> u64 {
         let (mut bytes, end) = (0, [last, &[0]].concat());
         self.scan_long(self.number(family), first, Some(&end), &mut |key, value| {
@@ -242,7 +255,7 @@ impl Rocks {
         bytes
     }
 
-    /// Merges a run of small tables (`merge.rs`). Returns whether another one waits.
+    /// Merges one run of small tables (`merge.rs`). Returns whether another run is ready to merge.
     pub(super) fn merge_run(&self) -> bool {
         let tables = self.tables();
         let before = tables.len();
@@ -255,8 +268,9 @@ impl Rocks {
         tables.len() < before && merge::next_run(tables).is_some()
     }
 
-    /// A rewrite may write the new rows twice, the first two levels, and a table at each end.
-    /// The new rows meet each table of the span on their way down, and so cut a wide one.
+    /// Returns how many bytes of rows can be replaced and then compacted within the free space. The
+    /// rewrite may write the new rows twice, the first two levels, and a table at each end. The new
+    /// rows meet each table of the span on their way down, and so split a wide table.
     pub(super) fn room_for_span(&self, family: Family) -> SpanRoom {
         if 0 < self.frozen_count() || !self.may_delete_tables() {
             return SpanRoom::Held;
@@ -275,12 +289,13 @@ impl Rocks {
             tables.iter().filter(|it| it.level <= first_level).map(|it| it.bytes).sum::<u64>()
                 + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
                 + self.sum("rocksdb.cur-size-all-mem-tables");
-        // Clients must not find the disk nearly full because of it.
+        // The rewrite must not make the disk nearly full for clients.
         SpanRoom::Bytes(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
     }
 
-    /// Takes one step on any disk. With RocksDB's own sizes, one table would hold the span and the
-    /// newest rows, and all tables between the two would be rewritten.
+    /// Compacts one key range, whatever the free space. Uses small tables: with the normal sizes,
+    /// one table would hold the range and the newest rows, and all tables between them would be
+    /// rewritten.
     pub(super) fn rewrite_span(&self, family: Family, span: Span<'_>) {
         let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
         self.tune(family, Compactions::InSteps(TABLE_BYTES / 4), 0);
@@ -294,13 +309,13 @@ impl Rocks {
         self.sum("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
     }
 
-    /// During a scrub, the inputs of a rewrite would stay.
+    /// Returns whether a rewrite may delete its input tables: not during a scrub, nor after damage.
     fn may_delete_tables(&self) -> bool {
         self.sum("rocksdb.is-file-deletions-enabled") > 0
             && !self.is_damaged.load(Ordering::Relaxed)
     }
 
-    /// Rewrites a span, or else the whole family.
+    /// Compacts a key range, or the whole column family if `span` is `None`, and waits for the end.
     pub(super) fn rewrite(&self, family: &str, span: Option<Span<'_>>, includes_last_level: bool) {
         let (first, last) = span.unzip();
         let mut options = CompactOptions::default();
@@ -343,7 +358,7 @@ impl Rocks {
         self.table_bytes().saturating_sub(live_bytes)
     }
 
-    /// Returns the level that takes the tables of level 0, in the family of a table.
+    /// Returns the base level of the table's column family: the level that level 0 compacts into.
     fn first_level(&self, table: &Table) -> i32 {
         let family = self.family(self.number(&table.family));
         let level = self.db.property_int_value_cf(family, "rocksdb.base-level").ok().flatten();
@@ -356,8 +371,8 @@ impl Rocks {
     }
 }
 
-/// Returns the tables that a step reads: on each level those in its span, and those that the
-/// tables from the level above overlap.
+/// Returns the input tables of a manual compaction: on each level, the tables that overlap `span`
+/// or the inputs from the level above.
 fn inputs<'a>(tables: &[&'a Table], first_level: i32, span: Span<'a>) -> Vec<&'a Table> {
     let (mut above, mut inputs) = (span, meeting(tables, 0, span));
     // The tables of level 0 overlap one another.

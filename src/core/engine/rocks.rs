@@ -30,42 +30,41 @@ use super::{
     Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, rocks_files, saved,
 };
 
-/// What a long scan reads with one system call. Other reads take one block of 4 KiB.
+/// The bytes that a long scan reads per system call. Other reads fetch one block of 4 KiB.
 const READAHEAD_BYTES: usize = 256 << 10;
-/// Files that a scrub keeps open; RocksDB takes no lower limit.
+/// The number of files that a scrub keeps open. RocksDB accepts no lower limit.
 const SCRUB_FILES_MAX: i32 = 20;
 
-/// An engine with more than this in its files discards whole files only. A range tombstone for the
-/// oldest rows is flushed with the newest ones, so that their file overlaps all others, and
-/// RocksDB writes them anew: the whole raft log that is kept for other members, after each cut.
+/// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
+/// for the oldest rows is flushed with the newest ones, so their file overlaps all others. RocksDB
+/// would then rewrite the whole retained raft log after each truncation.
 const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
 
-/// The state of a file that another program has deleted or emptied.
+/// The wording, in errors, for a file that another program has deleted or emptied.
 const LOST: &str = "missing or truncated";
 
 /// An engine on RocksDB.
 pub struct Rocks {
     pub(super) db: DB,
     pub(super) options: Options,
-    /// Closed after `db`, which opens its files through it.
+    /// The engine's directory. Dropped after `db`, which opens its files through it.
     pub(super) directory: Directory,
     buffered: WriteOptions,
     synced: WriteOptions,
-    /// The mark of the next batch; for a write-ahead log, whose writers take
-    /// turns.
+    /// The sync mark for the next batch. With a write-ahead log, this lock also serializes writers.
     mark: Mutex<Mark>,
     failure: Failure,
     misses: Misses,
     pub(super) is_damaged: AtomicBool,
-    /// Held during the steps of `rewrites.rs`.
+    /// The state of manual compactions (`rewrites.rs`), locked while they run.
     pub(super) steps: Mutex<Steps>,
-    /// The bytes of deleted rows that the last of those steps have left.
+    /// The bytes of deleted rows that the last manual compactions could not free.
     pub(super) unreclaimed: AtomicU64,
-    /// Held while lost files are looked for, and the rows are saved.
+    /// Held while `guard` checks for lost files and saves the rows.
     guarding: Mutex<()>,
     /// The directory, locked for as long as the engine is open.
     lock: Option<File>,
-    /// The files that a read-only engine reads in place of its own.
+    /// A temporary directory without the torn writes, which a read-only engine reads instead.
     preview: Option<TempDir>,
 }
 
@@ -73,12 +72,12 @@ impl Rocks {
     /// Opens the engine in `path`, making it (with mode 0700) if there is none.
     ///
     /// # Errors
-    /// [`Damage`]; only a write that a power cut left unfinished is removed.
+    /// [`Damage`]. The only damage that opening repairs is a torn write from a power cut.
     pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
         Rocks::open_locked(path, options, Some(lock(path)?))
     }
 
-    /// Does the same in a directory that is locked, by `lock` or else by the caller.
+    /// Opens the engine like `open`, in a directory that `lock` or else the caller has locked.
     pub(super) fn open_locked(
         path: &Path,
         options: Options,
@@ -105,7 +104,7 @@ impl Rocks {
     }
 
     /// Deletes the tables that an interrupted flush or rewrite has left in a closed engine. RocksDB
-    /// does that only at the end of an opening, which needs their space.
+    /// deletes them only at the end of opening, but opening needs their space.
     pub(super) fn remove_unlisted(path: &Path, options: Options) -> Result<(), Damage> {
         let (_lock, rocks) = (lock(path)?, Rocks::inspect(path, options)?);
         let tables = rocks.db.live_files().map_err(|why| damage(&rocks.directory, &why))?;
@@ -118,7 +117,7 @@ impl Rocks {
         Rocks::inspect_without(path, options, &wal::check(path, options.wal)?)
     }
 
-    /// Does the same as if these ends of its files were cut off.
+    /// Opens an engine read-only like `inspect`, as if the `torn` ends of its files were truncated.
     pub(super) fn inspect_without(
         path: &Path,
         options: Options,
@@ -153,21 +152,22 @@ impl Rocks {
         Ok(())
     }
 
-    /// Keeps the files that RocksDB no longer needs, or deletes them again. Calls come in pairs.
+    /// Disables (`keeps`) or re-enables RocksDB's deletion of obsolete files. Calls come in pairs.
     pub(super) fn keep_files(&self, keeps: bool) {
         let db = &self.db;
         self.survive(if keeps { db.disable_file_deletions() } else { db.enable_file_deletions() });
     }
 
-    /// Reads the files of an engine that is open and keeps them ([`Rocks::keep_files`]). A second,
-    /// read-only instance does that, so that no cache of the first one answers.
+    /// Verifies the files of an open engine whose file deletions are disabled
+    /// ([`Rocks::keep_files`]). A second, read-only instance reads them, to bypass the first one's
+    /// caches.
     pub(super) fn scrub_files(
         path: &Path,
         options: Options,
         throttle: &mut Throttle<'_>,
     ) -> Result<(), Flaw> {
         let directory = open_directory(path).map_err(|why| Flaw::Unread(why.to_string()))?;
-        // Direct reads leave the page cache as it is. RocksDB makes them of tables only.
+        // Direct I/O bypasses the page cache, but RocksDB uses it only for SST files.
         evict_in(path, |name| name == rocks_files::CURRENT || name.starts_with("MANIFEST-"));
         let read = read_files(path, options, true, throttle).or_else(|_unconfirmed| {
             // Some file systems have no direct reads.
@@ -184,8 +184,8 @@ impl Rocks {
         }
     }
 
-    /// Stops rewriting tables without need, as RocksDB does when a snapshot is released. A rewrite
-    /// that meets damage fails every later write.
+    /// Marks the engine as damaged, and stops optional compactions, such as those that follow the
+    /// release of a RocksDB snapshot. A compaction that reads damage makes every later write fail.
     pub(super) fn spare_tables(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
         let delay = [("bottommost_file_compaction_delay", "1000000000")];
@@ -213,14 +213,14 @@ impl Rocks {
         rows.key().map(<[u8]>::to_vec)
     }
 
-    /// Writes all rows in memory into tables. No earlier write-ahead log is needed afterwards.
+    /// Flushes all memtables to SST files. No earlier write-ahead log is needed afterwards.
     pub(super) fn write_tables(&self) {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.survive(self.db.flush_cfs_opt(&self.all_families(), &options));
     }
 
-    /// Returns a table, or a list of the tables, that is missing or too short.
+    /// Returns the path of an SST file, MANIFEST or `CURRENT` file that is missing or too short.
     pub(super) fn lost_file(&self) -> Option<PathBuf> {
         let find = || {
             let tables = self.db.live_files().unwrap_or_default().into_iter();
@@ -234,14 +234,14 @@ impl Rocks {
         Some(self.directory.shown(&lost.to_string_lossy()).into())
     }
 
-    /// Tells whether rows in memory have lost their write-ahead log.
+    /// Returns whether the memtables have rows whose write-ahead log was deleted or emptied.
     pub(super) fn has_lost_wal(&self) -> bool {
         let has_rows = || self.sum("rocksdb.num-entries-active-mem-table") > 0;
         has_rows() && rocks_files::is_wal_lost(&self.directory.stable) && has_rows()
     }
 
-    /// Looks for lost files of an engine without a write-ahead log. If there is one, this saves all
-    /// rows beside the engine (`saved.rs`) and panics.
+    /// Checks an engine without a write-ahead log for deleted or truncated files. If a file is
+    /// lost, saves a copy of all rows beside the engine (`saved.rs`) and panics.
     pub(super) fn guard(&self) {
         let _guarding = self.guarding.lock();
         if let Err(changed) = self.directory.check() {
@@ -261,7 +261,7 @@ impl Rocks {
         }
     }
 
-    /// Deletes all rows of a family with keys of eight bytes, and gives their space back.
+    /// Deletes all rows of a column family whose keys have eight bytes, and frees their space.
     pub(super) fn clear(&self, family: Family) {
         self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], &[0xff; 8]));
         self.write_synced(Batch::deleting_up_to(family, &[0xff; 8]));
@@ -273,7 +273,7 @@ impl Rocks {
         buffered.disable_wal(!options.wal);
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
-        // Opening has brought everything into files that are synced.
+        // Opening has flushed and synced all earlier writes.
         let mark =
             Mark { key: rocks_files::key(&directory.stable), synced: db.latest_sequence_number() };
         Rocks {
@@ -361,7 +361,7 @@ impl Engine for Rocks {
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
         let mut options = ReadOptions::default();
-        // A list would only push the blocks of single reads out of the cache.
+        // A multi-key read would only evict the blocks of point reads from the cache.
         options.fill_cache(keys.len() == 1);
         let read = || self.db.batched_multi_get_cf_opt(self.family(family), keys, false, &options);
         let (values, _) = self.misses.timed(read);
@@ -418,7 +418,7 @@ impl Engine for Rocks {
             mark.synced = self.db.latest_sequence_number();
             return;
         }
-        // The raft log is cut after a flush, so none may seem to succeed on lost files.
+        // The raft log is truncated after a flush, so a flush must fail if files were lost.
         self.guard();
         self.write_tables();
     }
@@ -431,8 +431,8 @@ impl Engine for Rocks {
             tracing::error!(event, "the store is damaged, and is not defragmented: {why}");
             return;
         }
-        // A rewrite beside a frozen engine leaves deleted rows on the last level. The raft log
-        // discards whole files instead.
+        // A rewrite while a frozen view was open leaves deleted rows on the last level. The raft
+        // log discards whole files instead.
         let includes_last_level = scrubbed == Some(Ok(()));
         for family in self.options.families {
             self.rewrite(family, None, includes_last_level);
@@ -513,7 +513,7 @@ impl Engine for Rocks {
     }
 }
 
-/// Reads all rows of the files in a directory. Returns false if the throttle has ended that.
+/// Reads all rows of the database in a directory. Returns false if the throttle stopped the read.
 fn read_files(
     path: &Path,
     options: Options,
@@ -542,7 +542,7 @@ fn read_files(
     Ok(throttle(bytes as u64))
 }
 
-/// A scan does not fill the cache, which reads of single rows need.
+/// Returns the read options for a scan, which does not fill the block cache that point reads need.
 pub(super) fn scan_options(to: Option<&[u8]>) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -568,7 +568,7 @@ fn damage(directory: &Directory, why: &Error) -> Damage {
     }
 }
 
-/// Whether another process, or this one, holds the engine's lock.
+/// Returns whether a RocksDB error means that this or another process holds the engine's lock.
 fn is_lock(text: &str) -> bool {
     text.contains("While lock file") || text.contains("lock hold by current process")
 }

@@ -13,7 +13,7 @@ use super::{Damage, pinned};
 
 /// The file that names the MANIFEST. Every database has it.
 pub(super) const CURRENT: &str = "CURRENT";
-/// The file that makes the next start read all values.
+/// A marker file, written when the store reads damage. It makes the next startup verify all values.
 pub(super) const SUSPECT: &str = "suspect";
 const IDENTITY: &str = "IDENTITY";
 
@@ -37,8 +37,8 @@ pub(super) fn open_directory(path: &Path) -> Result<Directory, Damage> {
     opened.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
-/// Returns the first file that is missing or too short, among the tables with their sizes and the
-/// files that list them. Other errors of the file system say nothing about a file.
+/// Returns the first file that is missing or too short, among `CURRENT`, the MANIFEST and `tables`
+/// (names with expected sizes). Other file system errors do not count as a lost file.
 pub(super) fn first_lost(
     directory: &Path,
     tables: impl IntoIterator<Item = (String, u64)>,
@@ -56,7 +56,7 @@ pub(super) fn first_lost(
     })
 }
 
-/// Tells whether the write-ahead log is missing or emptied. The caller knows that it has rows.
+/// Returns whether the write-ahead log is missing or emptied. Call only if it should hold rows.
 pub(super) fn is_wal_lost(directory: &Path) -> bool {
     wal_files(directory).is_ok_and(|files| {
         files.iter().all(|path| is_shorter(path, 1)) || files.iter().any(|it| starts_with_hole(it))
@@ -77,7 +77,7 @@ pub(super) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Tells whether a file is missing, or has fewer bytes.
+/// Returns whether a file is missing, or is shorter than `bytes`.
 pub(super) fn is_shorter(path: &Path, bytes: u64) -> bool {
     match path.metadata() {
         Ok(found) => found.len() < bytes,
@@ -85,13 +85,13 @@ pub(super) fn is_shorter(path: &Path, bytes: u64) -> bool {
     }
 }
 
-/// Tells whether a file was emptied before its writer continued at the old position.
+/// Returns whether a file starts with zeros: it was emptied, and its writer kept the old offset.
 fn starts_with_hole(path: &Path) -> bool {
     let mut header = [0; 7];
     File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header == [0; 7]
 }
 
-/// Returns a number that differs between databases: RocksDB draws an identity for each.
+/// Returns a checksum of RocksDB's random `IDENTITY` file, which differs between databases.
 pub(super) fn key(directory: &Path) -> u32 {
     fs::read(directory.join(IDENTITY)).map_or(0, |identity| crc32c::crc32c(&identity))
 }
@@ -103,7 +103,7 @@ pub(super) fn opening(directory: &Path) -> Option<u32> {
     Some(crc32c::crc32c_append(key(directory), &current))
 }
 
-/// Writes the file that names the MANIFEST again, if a database has only one of those.
+/// Rewrites the `CURRENT` file, if the database has exactly one MANIFEST for it to name.
 pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
     let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
     match &names.filter(|name| name.starts_with("MANIFEST-")).collect::<Vec<_>>()[..] {
@@ -112,7 +112,7 @@ pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes the temporary files of a closed database, and all tables but these.
+/// Deletes the temporary files of a closed database, and all SST files that are not in `tables`.
 pub(super) fn remove_unlisted(directory: &Path, tables: &BTreeSet<&str>) -> io::Result<()> {
     let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
     let is_left =

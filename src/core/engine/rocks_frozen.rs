@@ -1,4 +1,4 @@
-//! A frozen engine on RocksDB.
+//! Point-in-time views of a RocksDB engine, which implement `Frozen`.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use rocksdb::Snapshot;
 use super::rocks::{long_scan_options, scan_options};
 use super::{Engine as _, Family, Frozen, Rocks, Visit};
 
-/// All families at one sequence number.
+/// A RocksDB snapshot: a view of all column families at one sequence number.
 pub(super) struct Still<'a> {
     rocks: &'a Rocks,
     snapshot: Snapshot<'a>,
@@ -52,7 +52,7 @@ impl Frozen for Still<'_> {
 }
 
 self_cell::self_cell!(
-    /// A frozen engine that keeps the engine open.
+    /// A RocksDB snapshot that owns a reference to its engine, and so keeps the engine open.
     pub(super) struct Owned {
         owner: Arc<Rocks>,
         #[covariant]

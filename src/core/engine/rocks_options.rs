@@ -16,57 +16,59 @@ use super::Options;
 use super::space::overwrites;
 use crate::budget;
 
-/// One memtable of a family in an engine with a write-ahead log. Rows wait here
-/// before they are written out, and of those that were deleted meanwhile nothing
-/// is: most of the raft log of an only member never leaves.
+/// The size of one memtable in an engine with a write-ahead log. Rows that are deleted before the
+/// flush are never written to an SST file, which covers most of a single member's raft log.
 const LOG_MEMTABLE_BYTES: usize = 4 << 20;
-/// The same without one: larger than what is written between two flushes.
+/// The size of one memtable in the state engine: more than is written between two flushes.
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
-/// Blocks of rows read back. The store has a cache of its own for live values.
+/// The size of each column family's block cache. The store has its own cache for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// Files kept open, if the process may have as many, and under any memory limit. One holds 4 to 64
-/// MiB, and opening it takes several reads.
+/// The most SST files kept open, if the descriptor limit allows. A memory limit scales it down to
+/// no less than `OPEN_FILES_LIMITED`. A file holds 4 to 64 MiB, and opening it takes several reads.
 const OPEN_FILES_MAX: usize = 2048;
 const OPEN_FILES_LIMITED: usize = 256;
-/// One read of a compaction. A sync of the raft log would wait behind RocksDB's own 2 MiB.
+/// The readahead of a compaction. An fsync of the raft log would queue after RocksDB's default of
+/// 2 MiB.
 const COMPACTION_READ_BYTES: usize = 256 << 10;
-/// The size of the first level, and about that of a compaction. One thread does all of them, and
-/// writes are slowed down if level 0 fills meanwhile. RocksDB's own 1.6 GiB take a minute on a
-/// network volume.
+/// The size of the base level, and roughly of one compaction. One thread runs all compactions, and
+/// writes are slowed down if level 0 fills meanwhile. RocksDB's default of 1.6 GiB takes a minute
+/// on a network volume.
 pub(super) const LEVEL_BYTES: u64 = 128 << 20;
-/// The tables of level 0 at which writes are slowed down, and stopped. Each has only a few MiB.
+/// The numbers of level-0 files at which writes are slowed down, and stopped. Each file has only a
+/// few MiB.
 const FLUSHED_TABLES_MAX: [i32; 2] = [40, 60];
-/// The size of a level of large values to that of the level above. A deletion counts as two values,
-/// so a quarter of them may be deleted ones. With RocksDB's own 10, it is an eighteenth, and
-/// a purge of that many rewrites all values.
+/// The size ratio between adjacent levels in the family of large values. A tombstone counts as two
+/// values, so up to a quarter of the values may be deleted ones. With RocksDB's default of 10 it is
+/// an eighteenth, and a purge of that many rewrites all values.
 const VALUES_LEVEL_FACTOR: f64 = 3.0;
-/// The family that every database has. A store keeps its large values there.
+/// The column family that every RocksDB database has. A store keeps its large values there.
 const DEFAULT: &str = "default";
-/// The write-ahead log, which the next start reads. A file of it can go when all
-/// families are written out, and one that changes little never is by itself:
-/// beyond this size RocksDB writes out those that hold the oldest file.
+/// The size limit of the write-ahead log, which the next startup replays. A log file can be deleted
+/// only when all families are flushed, and a family with few changes never flushes by itself. Above
+/// this size, RocksDB flushes the families that still need the oldest file.
 const WAL_BYTES_MAX: u64 = 32 << 20;
-/// The list of files, which grows with every flush; beyond this size it begins
-/// again. RocksDB's own limit is 1 GiB.
+/// The size at which RocksDB starts a new MANIFEST, which grows with every flush. RocksDB's default
+/// is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// Table files reach the disk 256 KiB at a time, but for their last MiB. A file that is written out
-/// at once fills the disk's queue, and the syncs of the raft log wait behind it.
+/// The chunk size in which an SST file, except its last MiB, is written back on ext4 and XFS. A
+/// file that is written back at once fills the disk's queue, and delays the raft log's fsyncs.
 const WRITEBACK_BYTES: u64 = 256 << 10;
-/// The same on other file systems than ext4 and XFS. On some, such as ZFS, RocksDB cannot write a
-/// range back, and syncs the whole file for each chunk.
+/// The writeback chunk size on file systems other than ext4 and XFS. On some, such as ZFS, RocksDB
+/// cannot write a range back, and syncs the whole file for each chunk.
 const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
-/// The magic numbers of 9p, tmpfs and overlayfs, the file systems of gVisor. A chunk does not wait
-/// for the previous one there: gVisor refuses that form of `sync_file_range`, and RocksDB stops.
+/// The magic numbers of 9p, tmpfs and overlayfs, the file systems of gVisor. Writeback does not
+/// wait for the previous chunk there: gVisor rejects that form of `sync_file_range`, and RocksDB
+/// stops.
 const OF_SANDBOXES: [FsWord; 3] = [0x0102_1997, 0x0102_1994, 0x794c_7630];
-/// The buffer of a table that is written. RocksDB's own grows to 1 MiB, in new pages for each file.
+/// The write buffer of an SST file. RocksDB's default grows to 1 MiB, in new pages for each file.
 const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
-/// Describes the families, with or without RocksDB's own compactions.
+/// Returns the column family descriptors. `compacts` enables RocksDB's automatic compactions.
 pub(super) fn descriptors(
     options: Options,
     compacts: bool,
 ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-    // Without a description, the options of that family would depend on the build of RocksDB.
+    // Without a descriptor, the default family's options would depend on the build of RocksDB.
     let families = options.families.iter().filter(|name| **name != DEFAULT).chain(&[DEFAULT]);
     families.map(move |family| {
         let mut tuning = family_options(family, options.wal);
@@ -76,8 +78,8 @@ pub(super) fn descriptors(
 }
 
 pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
-    // The crate has no setters for these. A compaction would allocate as much as it reads, even if
-    // all those rows are deleted.
+    // The crate has no setters for these two options. With fallocate, a compaction would allocate
+    // as much space as it reads, even if all those rows are deleted.
     let waits = statfs(directory).is_ok_and(|found| !OF_SANDBOXES.contains(&found.f_type));
     let text = format!("strict_bytes_per_sync={waits};allow_fallocate={wal}");
     let mut options = rocksdb::Options::default().get_options_from_string(text)?;
@@ -91,8 +93,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_paranoid_checks(true);
     options.set_use_adaptive_mutex(false);
     options.set_atomic_flush(!wal);
-    // What a power cut leaves was removed before (`wal.rs`, which relies on files
-    // that are not recycled); what is bad now is refused.
+    // Torn writes were already removed by `wal.rs`, which relies on log files not being recycled.
+    // Any corruption that remains is an error.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_recycle_log_file_num(0);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -113,7 +115,7 @@ fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     let (mut options, mut blocks) = (rocksdb::Options::default(), BlockBasedOptions::default());
     if family == DEFAULT {
         options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_FACTOR);
-        // The deletions of a purge span all keys, so a read would look into each level.
+        // The tombstones of a purge span all keys, so without a filter a read would try each level.
         blocks.set_bloom_filter(10.0, false);
     }
     blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
@@ -134,8 +136,8 @@ pub(super) fn state_memtable_bytes() -> usize {
     budget::scaled(STATE_MEMTABLE_BYTES).max(LOG_MEMTABLE_BYTES)
 }
 
-/// The share of an engine in what the process may have open. The raft log has few tables, and most
-/// descriptors are for clients (`api/listen/limit.rs`).
+/// Returns an engine's share of the process's file descriptor limit. The raft log has few tables,
+/// and most descriptors are for clients (`api/listen/limit.rs`).
 fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let wanted = budget::scaled(OPEN_FILES_MAX).max(OPEN_FILES_LIMITED) as u64;

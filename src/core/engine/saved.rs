@@ -11,19 +11,19 @@ use super::pinned;
 use super::{Batch, Engine, Family, Options, Rocks, synced};
 use kat_proto::paths::with_suffix;
 
-/// The end of the name of a complete copy.
+/// The suffix of the directory that holds a complete rescue copy of a store.
 pub(super) const SAVED: &str = ".saved";
 const SAVING: &str = ".saving";
 
 /// Bytes of rows that are copied in one batch.
 const COPIED_BYTES: usize = 1 << 20;
 
-/// Returns the directory for the copy of an engine.
+/// Returns the directory for the rescue copy of the engine at `original`.
 pub(super) fn path(original: &Path) -> PathBuf {
     with_suffix(original, SAVED)
 }
 
-/// Copies the engine in a directory, and returns the directory of the copy.
+/// Writes a rescue copy of the engine at `original`, and returns the copy's directory.
 pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> io::Result<PathBuf> {
     let (saving, saved) = (with_suffix(original, SAVING), path(original));
     remove(original)?;
@@ -44,7 +44,7 @@ pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> i
     synced::rename(&saving, &saved).map(|()| saved)
 }
 
-/// Replaces an engine by its copy.
+/// Replaces the engine at `original` with its rescue copy.
 pub(super) fn adopt(original: &Path) -> io::Result<()> {
     remove_directory(original)?;
     pinned::rename(path(original), original)?;
@@ -54,7 +54,7 @@ pub(super) fn adopt(original: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the copy of an engine, whole or not, if there is one.
+/// Removes the rescue copy of an engine, complete or not, if there is one.
 pub(super) fn remove(original: &Path) -> io::Result<()> {
     [SAVING, SAVED].into_iter().try_for_each(|end| remove_directory(&with_suffix(original, end)))
 }

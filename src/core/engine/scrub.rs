@@ -9,33 +9,34 @@ use rustix::fs::{Advice, fadvise};
 
 use super::Damage;
 
-/// Counts the bytes that a scrub has read, and returns whether it may continue. It may block.
+/// A callback that gets the bytes a scrub has just read, and returns whether the scrub may
+/// continue. It may block to limit the read rate.
 pub type Throttle<'a> = dyn FnMut(u64) -> bool + 'a;
 
-/// The bytes between two calls of a [`Throttle`].
+/// The number of bytes that a scrub reads between two calls of a [`Throttle`].
 pub(crate) const SLICE_BYTES: usize = 256 << 10;
 
-/// The reason why a scrub does not vouch for the files of an engine.
+/// The reason why a scrub could not confirm that an engine's files are intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// A file is not what was written.
+    /// A file is corrupt. The string describes the damage.
     Damaged(String),
-    /// The same for a segment. No segment is damaged after the first family is discarded up to this
-    /// key, a big-endian number.
+    /// A segment of the raft log is corrupt. Discarding the entries up to the second field, a key
+    /// as a big-endian number, deletes all damaged segments.
     Segment(String, u64),
     /// The files were not read, for a reason that says nothing about their contents.
     Unread(String),
 }
 
 impl Flaw {
-    /// The flaw of a scrub that its [`Throttle`] has ended.
+    /// Returns the error for a scrub that its [`Throttle`] has stopped.
     pub(crate) fn stopped() -> Flaw {
         Flaw::Unread("the member has stopped".to_owned())
     }
 }
 
-/// Tells whether a database has lost data. RocksDB reports a missing or unreadable file as an error
-/// of the file system.
+/// Returns whether an error means that the database has lost data. That includes a missing or
+/// unreadable file, which RocksDB reports as an I/O error.
 pub(super) fn is_about_data(damage: &Damage) -> bool {
     match damage {
         Damage::Corrupt(_) => true,
@@ -44,14 +45,13 @@ pub(super) fn is_about_data(damage: &Damage) -> bool {
     }
 }
 
-/// Drops a file from the page cache, so that the next read reaches the disk. Pages that are not yet
-/// written stay.
+/// Drops a file from the page cache, so that the next read reaches the disk. Dirty pages stay.
 pub(super) fn evict(file: &File) {
     // A file system without a page cache may refuse.
     fadvise(file, 0, None, Advice::DontNeed).ok();
 }
 
-/// Does the same as [`evict`] for the files of a directory whose names are selected.
+/// Calls [`evict`] for each file in a directory whose name `selects` accepts.
 pub(super) fn evict_in(directory: &Path, selects: impl Fn(&str) -> bool) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let entries = entries.filter(|entry| selects(&entry.file_name().to_string_lossy()));

@@ -6,16 +6,16 @@ use std::path::Path;
 
 use rustix::fs::{FsWord, StatFs, StatVfs, fstatvfs, statvfs};
 
-/// The magic numbers of ext4 and XFS.
+/// The `statfs` magic numbers of ext4 and XFS, which overwrite blocks in place.
 const OVERWRITING: [FsWord; 2] = [0xef53, 0x5846_5342];
 
-/// The space of a file system, in bytes. Some, such as ramfs and many of FUSE, report no blocks at
-/// all. That is an error here, and does not mean full.
+/// The size and free space of a file system, in bytes. Some, such as ramfs and many FUSE file
+/// systems, report no blocks at all. Measuring those returns an error; it does not mean full.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// Its size.
+    /// The size of the file system, in bytes.
     pub total: u64,
-    /// The part that this user can still write.
+    /// The bytes that this user can still write.
     pub free: u64,
 }
 
@@ -38,12 +38,12 @@ impl Space {
     }
 }
 
-/// Returns the free bytes at a path, or the largest number if no limit is known.
+/// Returns the free bytes of the file system at a path, or `u64::MAX` if they are unknown.
 pub fn free_bytes(path: &Path) -> u64 {
     Space::at(path).map_or(u64::MAX, |space| space.free)
 }
 
-/// Tells whether a file system is known to overwrite blocks in place: ext4 and XFS.
+/// Returns whether a file system is known to overwrite blocks in place: ext4 and XFS.
 pub(super) fn overwrites(found: rustix::io::Result<StatFs>) -> bool {
     found.is_ok_and(|it| OVERWRITING.contains(&it.f_type))
 }

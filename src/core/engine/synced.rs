@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::pinned;
 
-/// The mode that leaves the permissions to the umask.
+/// The file mode that leaves the permissions to the umask.
 pub const DEFAULT_MODE: u32 = 0o666;
 
 /// Creates a file that must not exist, and syncs its contents.
@@ -23,7 +23,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     fill(pinned::open(path, |it| it.create(true).truncate(true).mode(mode))?, bytes)
 }
 
-/// Replaces a file by way of a temporary one beside it. A crash leaves the old file or the new one.
+/// Atomically replaces a file via `temporary`, beside it. A crash leaves the old file or the new.
 pub fn replace(path: &Path, temporary: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write(temporary, bytes, mode)?;
     rename(temporary, path)
@@ -35,7 +35,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_directory(to.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new(".")))
 }
 
-/// Makes the names in a directory durable.
+/// Fsyncs a directory, which makes the names of its files durable.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(&*pinned::inside(directory)?)?.sync_all()
 }

@@ -17,16 +17,15 @@
 //! - Files are not recycled, so what was never written reads as zeros.
 //! - Records without marks, which are those of earlier versions, cover all that is
 //!   before them.
-//! - RocksDB writes several records into the MANIFEST before it syncs them, and a power
-//!   cut may keep the later ones alone. All records of one sync name the same next
-//!   file number (`LogAndApplyHelper` in RocksDB's `db/version_set.cc`), and those of a
-//!   later flush a higher one. So two numbers behind the first bad record prove that it
-//!   was synced.
-//! - Not detectable here: the *last* synced batch reads as zeros or is cut short,
-//!   and nothing was written after it. Only a disk that loses synced data does
-//!   this. The log is then compared with `durable.rs`, and with the store's position.
-//!   The same goes for a flipped bit in that batch, if it holds a sector of zeros, and
-//!   for a record of the MANIFEST behind which there are only those of one sync.
+//! - RocksDB writes several records into the MANIFEST before it syncs them, and a power cut may
+//!   keep only the later ones. All records of one sync name the same next file number
+//!   (`LogAndApplyHelper` in RocksDB's `db/version_set.cc`), and those of a later flush a higher
+//!   one. So two different numbers after the first bad record prove that it was synced.
+//! - Not detectable here: the *last* synced batch reads as zeros or is cut short, and nothing was
+//!   written after it. Only a disk that loses synced data does this. The log is then compared with
+//!   `durable.rs`, and with the store's position. The same goes for a flipped bit in that batch, if
+//!   it holds a sector of zeros, and for a MANIFEST record that is followed only by the records of
+//!   one sync.
 //!
 //! The format of the files: <https://github.com/facebook/rocksdb/wiki/Write-Ahead-Log-File-Format>.
 
@@ -48,7 +47,7 @@ use kat_proto::varint;
 
 const BLOCK: usize = 32 << 10;
 const SECTOR: usize = 512;
-/// Checksum, length and kind of a fragment.
+/// The size of a fragment's header, in bytes: checksum, length and kind.
 const HEADER: usize = 7;
 /// Kinds of fragments: a whole record, or the first, a middle or the last part.
 const WHOLE: u8 = 1;
@@ -56,12 +55,12 @@ const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 
-/// The sequence number and the number of rows at the beginning of each batch.
+/// The size of the header of each batch, in bytes: the sequence number and the number of rows.
 const BATCH_HEADER: usize = 12;
-/// RocksDB's tag of data that only the write-ahead log holds, and its length.
+/// RocksDB's tag for data that only the write-ahead log holds, followed by the length of a `Mark`.
 const MARK_TAG: [u8; 2] = [3, 12];
-/// The part of a batch that is looked at, its mark included. A block may end in
-/// the middle of it.
+/// The number of leading bytes of a batch that are examined: its header and its mark. They may span
+/// two blocks.
 const HEAD: usize = BATCH_HEADER + MARK_TAG.len() + 12;
 
 /// RocksDB's tags of fields in a record of the MANIFEST.
@@ -69,18 +68,18 @@ const LOG_NUMBER: u64 = 2;
 const NEXT_FILE_NUMBER: u64 = 3;
 const PREVIOUS_LOG_NUMBER: u64 = 9;
 
-/// What a batch says about those before it.
+/// A marker in each batch of RocksDB's write-ahead log that records how far the log was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// Differs between engines and is known to no client, so that the value of
-    /// a key cannot pass for a batch.
+    /// A number that differs between engines and is known to no client, so that a client's value
+    /// cannot be mistaken for a batch.
     pub(super) key: u32,
-    /// All up to this sequence number was synced before the batch was written.
+    /// The sequence number up to which the log was synced before this batch was written.
     pub(super) synced: u64,
 }
 
 impl Mark {
-    /// The form on disk.
+    /// Encodes the mark as it is stored in the write-ahead log.
     pub(super) fn encode(self) -> [u8; 12] {
         let mut bytes = [0; 12];
         bytes[..4].copy_from_slice(&self.key.to_le_bytes());
@@ -88,7 +87,7 @@ impl Mark {
         bytes
     }
 
-    /// The mark of a batch, if it has one.
+    /// Decodes the mark of a batch, if the batch has one.
     fn of(batch: &[u8]) -> Option<Mark> {
         let rows = batch.get(BATCH_HEADER..)?.strip_prefix(&MARK_TAG)?;
         let (key, rest) = rows.split_first_chunk()?;
@@ -97,21 +96,21 @@ impl Mark {
     }
 }
 
-/// Where a file stops making sense.
+/// The first invalid record in a write-ahead log file or MANIFEST.
 #[derive(Debug)]
 struct Flaw {
-    /// Where the last whole record before it ends.
+    /// The byte offset at which the last valid record ends.
     end: usize,
-    /// Whether a power cut can have caused it.
+    /// Whether a power cut can have caused the invalid record.
     is_torn: bool,
 }
 
-/// What the whole records before a place say.
+/// The state gathered from the valid records that were read so far.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
     /// The last sequence number.
     last: u64,
-    /// The key of the marks.
+    /// The `Mark::key` of the last batch, or `None` if that batch has no mark.
     key: Option<u32>,
 }
 
@@ -120,12 +119,12 @@ pub(super) struct Torn {
     path: PathBuf,
     end: usize,
     size: usize,
-    /// The files that continue it. Nothing in them was synced.
+    /// The later files of the same log. Nothing in them was synced.
     later: Vec<PathBuf>,
 }
 
 impl Torn {
-    /// Cuts it off. The caller holds the engine's lock.
+    /// Truncates the torn write, and empties the later files. The caller holds the engine's lock.
     pub(super) fn remove(&self) -> Result<(), Damage> {
         let Torn { path, end, size, later } = self;
         // The last file first: a power cut in between leaves the flaw in place.
@@ -139,12 +138,12 @@ impl Torn {
     }
 }
 
-/// Finds what a power cut left unfinished in the engine below `folder`, and changes nothing.
-/// RocksDB has a write-ahead log also without `has_wal`. That one holds no rows, so all of a
-/// damaged one can go.
+/// Finds the torn writes that a power cut left in the engine at `folder`, and changes nothing.
+/// RocksDB creates a write-ahead log even if `has_wal` is false. That log holds no rows, so if it
+/// is damaged, all of it counts as torn.
 ///
 /// # Errors
-/// Synced data is damaged, or the disk refuses.
+/// Synced data is damaged, or an I/O error occurs.
 pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
     let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
     let manifest = match fs::read(folder.join(CURRENT)) {
@@ -202,7 +201,7 @@ pub(super) fn preview(folder: &Path, torn: &[Torn]) -> io::Result<TempDir> {
         .or_else(|_| preview_in(folder.parent().unwrap_or(folder)))
 }
 
-/// Does the same as [`check`] for files that continue one another.
+/// Finds the torn write like [`check`], in the consecutive files of one log.
 fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<Torn>, Damage> {
     let mut known = Known::default();
     for (number, path) in paths.iter().enumerate() {
@@ -237,7 +236,7 @@ fn cut(path: &Path, length: usize) -> Result<(), Damage> {
     outcome.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
-/// Reads whole records as far as there are any.
+/// Reads the valid records of a file into `known`. Returns the first invalid record, if any.
 fn find_flaw(bytes: &[u8], known: &mut Known, has_marks: bool) -> Option<Flaw> {
     let mut end = 0;
     loop {
@@ -248,8 +247,8 @@ fn find_flaw(bytes: &[u8], known: &mut Known, has_marks: bool) -> Option<Flaw> {
         };
         if let (true, Some((first, rows))) = (has_marks, sequence(&head)) {
             let mark = Mark::of(&head);
-            // Of two files that were written since the last sync, the second may
-            // be there without the end of the first.
+            // If two files were written since the last sync, the second may have survived without
+            // the end of the first.
             if mark.is_some_and(|mark| known.last > 0 && mark.synced <= known.last)
                 && first > known.last + 1
             {
@@ -262,25 +261,25 @@ fn find_flaw(bytes: &[u8], known: &mut Known, has_marks: bool) -> Option<Flaw> {
     }
 }
 
-/// The sequence number of the first row of a batch, and the number of its rows.
+/// Returns the sequence number of a batch's first row, and its number of rows.
 fn sequence(batch: &[u8]) -> Option<(u64, u32)> {
     let (first, rest) = batch.split_first_chunk()?;
     Some((u64::from_le_bytes(*first), u32::from_le_bytes(*rest.first_chunk()?)))
 }
 
-/// A part of a record, or all of it.
+/// A physical record of RocksDB's log format: all or part of a logical record, within one block.
 struct Fragment<'a> {
     kind: u8,
     data: &'a [u8],
-    /// Where it ends in its file.
+    /// The byte offset in the file at which the fragment ends.
     end: usize,
 }
 
-/// The head of a record, and where the record ends.
+/// The leading bytes of a record, and the byte offset at which the record ends.
 type Record<'a> = (Cow<'a, [u8]>, usize);
 
-/// The record at a place; the error says whether a power cut can have left what is
-/// there.
+/// Reads the record at offset `start`, or `None` at the end of the file. For an invalid record, the
+/// error is true if a power cut can have caused it.
 fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
     let Some(Fragment { kind, data, mut end }) = fragment(bytes, start)? else {
         return Ok(None);
@@ -308,7 +307,7 @@ fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
     }
 }
 
-/// The fragment at a place.
+/// Reads the fragment at offset `start`. `None` and the error mean the same as for `record`.
 fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     let left = BLOCK - start % BLOCK;
     // No header spans two blocks.
@@ -320,7 +319,7 @@ fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     let Some(header) = bytes[start..limit].first_chunk::<HEADER>() else { return Err(true) };
     let end = start + HEADER + usize::from(u16::from_le_bytes([header[4], header[5]]));
     if end > limit {
-        // Cut short with the file, unless its length alone is wrong.
+        // The fragment was truncated with the file, unless only its length field is wrong.
         let is_cut = limit == bytes.len() && !is_sound(&bytes[start..limit]);
         return Err(is_cut || has_hole(bytes, start..limit));
     }
@@ -330,14 +329,14 @@ fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     Ok(Some(Fragment { kind: header[6], data: &bytes[start + HEADER..end], end }))
 }
 
-/// Whether the checksum of a fragment is right. RocksDB masks it, because
-/// checksums of data that holds checksums are weak.
+/// Returns whether a fragment's checksum is valid. RocksDB masks the CRC, because a CRC of data
+/// that contains CRCs is weak.
 fn is_sound(fragment: &[u8]) -> bool {
     let sum = crc32c(&fragment[HEADER - 1..]).rotate_right(15).wrapping_add(0xa282_ead8);
     fragment.starts_with(&sum.to_le_bytes())
 }
 
-/// Whether all that a sector holds of a range is zero.
+/// Returns whether, in some sector, all bytes of `range` are zero.
 fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
     let Range { mut start, end } = range;
     while start < end {
@@ -350,8 +349,8 @@ fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
     false
 }
 
-/// Whether a record behind the first byte shows that what follows `known` was
-/// synced.
+/// Returns whether a record that starts after the first byte proves that the write following
+/// `known` was synced.
 fn covers(bytes: &[u8], known: Known) -> bool {
     possible_records(bytes).any(|(fragment, head)| {
         let proves = known.key.is_none_or(|key| {
@@ -362,7 +361,7 @@ fn covers(bytes: &[u8], known: Known) -> bool {
     })
 }
 
-/// Whether the records of a MANIFEST behind the first byte were not all synced at once.
+/// Returns whether the MANIFEST records after the first byte come from more than one sync.
 fn are_of_many_syncs(bytes: &[u8]) -> bool {
     let records = possible_records(bytes).filter(|(fragment, _)| is_sound(fragment));
     let numbers: BTreeSet<_> = records.map(|(_, head)| next_file_number(&head)).collect();
@@ -370,9 +369,8 @@ fn are_of_many_syncs(bytes: &[u8]) -> bool {
     numbers.len() > 1 || numbers.contains(&None)
 }
 
-/// The first fragments of all records that may begin behind the first byte, and the
-/// heads of these records. They are looked for at every byte: a damaged length hides
-/// where the next one begins.
+/// Yields the first fragment and the leading bytes of each record that may start after the first
+/// byte. Every offset is tried, because a damaged length hides where the next record starts.
 fn possible_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>)> {
     let headers = bytes.windows(HEADER).enumerate().skip(1);
     let starts = headers.filter(|(_, header)| matches!(header[6], WHOLE | FIRST));
@@ -389,8 +387,8 @@ fn possible_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>)
     })
 }
 
-/// The next file number that a record of a MANIFEST names. Only the numbers of
-/// write-ahead logs may stand before it.
+/// Returns the next file number that a MANIFEST record names. Returns `None` if any field other
+/// than a write-ahead log number precedes it.
 fn next_file_number(mut record: &[u8]) -> Option<u64> {
     loop {
         let (tag, value) = (varint::take(&mut record)?, varint::take(&mut record)?);

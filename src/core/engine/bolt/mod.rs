@@ -6,14 +6,14 @@
 //! page 3 …    leaves and branches of B+ trees; in a file of ours behind its children
 //! ```
 //!
-//! A bucket is a tree; its name is a key of the tree around it, and its root's
-//! number the value. A small one may be in the value itself, as a page without a
-//! number. What is too large for a page goes on over the pages behind.
+//! A bucket is a B+ tree. Its name is a key in the parent tree, and the value is its root's page
+//! ID. A small bucket may be inlined in that value, as a page without an ID. Data that is too large
+//! for one page continues on overflow pages.
 //!
-//! - What is written can be read, by bbolt and here (`write.rs`).
-//! - Any bytes at all are read or refused: a corrupt file costs no more memory
-//!   than it has bytes, and each of its pages is looked at once (`read.rs`).
-//! - What the rows mean is not known here.
+//! - Both bbolt and this module can read the files that `write.rs` writes.
+//! - Any input is either read or rejected: a corrupt file costs no more memory than its size, and
+//!   each page is read once (`read.rs`).
+//! - This module does not interpret the rows.
 //!
 //! (bbolt: internal/common/page.go, meta.go, inode.go.)
 

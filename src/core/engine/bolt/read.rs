@@ -1,9 +1,8 @@
 //! Reads a bbolt file, from the root down.
 //!
-//! A file comes from anywhere, so everything in it is checked: a page is read
-//! once, rows do not overlap, keys ascend, and trees are no deeper than any real
-//! one. What was read is therefore never more than the file, and of that only the
-//! pages from the root down to the current one are in memory.
+//! The file is untrusted, so everything in it is checked: a page is read once, rows do not overlap,
+//! keys ascend, and trees are no deeper than any real one. The data read therefore never exceeds
+//! the file's size, and only the pages from the root down to the current one are in memory.
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -12,38 +11,38 @@ use super::page::{
     fnv,
 };
 
-/// The least that a page has; each power of two from here on is a size of pages.
+/// The smallest page size. Each power of two up to `PAGE_BYTES_MAX` is a valid page size.
 const PAGE_BYTES_MIN: u64 = 1024;
-/// The most.
+/// The largest page size.
 const PAGE_BYTES_MAX: u64 = PAGE_BYTES_MIN << 15;
 
-/// Pages below pages, buckets in buckets included. bbolt's trees have hundreds of
-/// pages below each, and etcd's buckets hold no buckets.
+/// The maximum depth of pages, including nested buckets. bbolt's branch pages have hundreds of
+/// children, and etcd does not nest buckets.
 const DEPTH_MAX: usize = 64;
 
-/// Pages in memory at a time. A page of bbolt's is longer than others only if it has
-/// a row that is, and a row of etcd's has come in one request.
+/// The most bytes of pages in memory at a time. A bbolt page overflows only for a large row, and
+/// each of etcd's rows arrived in a single request.
 const BYTES_MAX: usize = 256 << 20;
 
-/// What is found in a file, in its order.
+/// An item of a bbolt file. The reader yields the items in file order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item<'a> {
     /// A bucket of this name begins.
     Bucket(&'a [u8]),
-    /// A key and its value, of the bucket that began last.
+    /// A key and its value, in the innermost open bucket.
     Row(&'a [u8], &'a [u8]),
-    /// The bucket that began last has no more.
+    /// The innermost open bucket ends.
     End,
 }
 
-/// Where the items go; an error ends the reading.
+/// The callback that receives each item. An error stops the reading.
 type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 
-/// Reads a file. What is not a file is an error of the kind `InvalidData`, perhaps
-/// after items that made sense.
+/// Reads a bbolt file, and passes each item to `take`. A malformed file gives an `InvalidData`
+/// error, possibly after some valid items.
 ///
 /// # Errors
-/// Those of the source and of `take`, and what is wrong with the file.
+/// An error of `file` or of `take`, or a malformed file.
 pub fn read<R: Read + Seek>(
     mut file: R,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
@@ -51,7 +50,7 @@ pub fn read<R: Read + Seek>(
     walk(&mut file, &[], &mut take)
 }
 
-/// Passes on the bucket, the key and the value of each row. Skipped buckets are not read.
+/// Calls `take` with the bucket, key and value of each row. The `skipped` buckets are not read.
 pub fn each_row(
     mut file: impl Read + Seek,
     skipped: &[&[u8]],
@@ -73,7 +72,8 @@ trait Source: Read + Seek {}
 
 impl<R: Read + Seek> Source for R {}
 
-/// Not generic, so that it is compiled here and not in a less optimised crate that calls it.
+/// Visits all items of a file. Not generic, so that it is compiled here and not in a less optimised
+/// crate that calls it.
 fn walk(mut file: &mut dyn Source, skipped: &[&[u8]], take: &mut Take<'_>) -> io::Result<()> {
     let bytes = file.seek(SeekFrom::End(0))?;
     let meta = Meta::find(&mut file, bytes)?;
@@ -88,12 +88,12 @@ fn walk(mut file: &mut dyn Source, skipped: &[&[u8]], take: &mut Take<'_>) -> io
     walk.tree(meta.root, &mut Vec::new())
 }
 
-/// The error for a malformed snapshot.
+/// Returns the error for a malformed snapshot.
 pub(crate) fn bad(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-/// A number at some place, if there is one.
+/// Returns the `N` bytes at offset `at`, or `None` if they are out of bounds.
 fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
@@ -110,12 +110,12 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     number(bytes, at).map(u64::from_le_bytes)
 }
 
-/// The same as a place in memory.
+/// Reads a 32-bit offset or length at `at`, as a `usize`.
 fn usize_at(bytes: &[u8], at: usize) -> Option<usize> {
     u32_at(bytes, at).and_then(|number| usize::try_from(number).ok())
 }
 
-/// Where everything is.
+/// The fields of a meta page: page size, root page ID, page count and transaction ID.
 struct Meta {
     page_bytes: u64,
     root: u64,
@@ -124,8 +124,8 @@ struct Meta {
 }
 
 impl Meta {
-    /// Of two good ones the later counts. The second is behind a page whose size
-    /// only the first one tells; if that is not good, any size may be.
+    /// Returns the valid meta page with the later transaction. The second meta page's offset is the
+    /// page size, which the first one records. If the first is invalid, every size is tried.
     fn find(file: &mut (impl Read + Seek), bytes: u64) -> io::Result<Meta> {
         let first = Meta::at(file, bytes, 0)?;
         let second = match &first {
@@ -144,7 +144,7 @@ impl Meta {
         metas.max_by_key(|meta| meta.transaction).ok_or_else(|| bad("not a bbolt file"))
     }
 
-    /// The meta page at a place, if there is a good one.
+    /// Reads the meta page at byte offset `place`, if it is valid. `bytes` is the file's size.
     fn at(file: &mut (impl Read + Seek), bytes: u64, place: u64) -> io::Result<Option<Meta>> {
         let mut page = [0; HEADER_BYTES + META_BYTES];
         if bytes < place + page.len() as u64 {
@@ -167,9 +167,9 @@ impl Meta {
     }
 }
 
-/// A page and those behind it that belong to it, or what stands for one.
+/// A page with its overflow pages, or the page of an inline bucket.
 struct Page<'a> {
-    /// For messages: where it is.
+    /// The page ID, for error messages.
     number: u64,
     bytes: &'a [u8],
     kind: u16,
@@ -187,14 +187,14 @@ impl<'a> Page<'a> {
         bad(format!("page {}: {what}", self.number))
     }
 
-    /// The page below an element of a branch.
+    /// Returns the ID of the child page that a branch element points to.
     fn child(&self, element: usize) -> io::Result<u64> {
         let place = HEADER_BYTES + element * ELEMENT_BYTES;
         u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("truncated branch element"))
     }
 
-    /// The flags, key and value of an element of a leaf. `end` is where those of
-    /// the elements before it end: they are one after the other.
+    /// Returns the flags, key and value of a leaf element. `end` is the offset where the previous
+    /// element's data ends, and is advanced: elements must not overlap.
     fn row(&self, element: usize, end: &mut usize) -> io::Result<(u32, &'a [u8], &'a [u8])> {
         let row = || {
             let place = HEADER_BYTES + element * ELEMENT_BYTES;
@@ -213,21 +213,22 @@ impl<'a> Page<'a> {
     }
 }
 
-/// On the way through a file.
+/// The state of a depth-first traversal of a bbolt file.
 struct Walk<'a, R> {
     file: R,
     page_bytes: usize,
     skipped: &'a [&'a [u8]],
-    /// The pages that were read.
+    /// For each page ID, whether the page has been read.
     met: Vec<bool>,
-    /// The pages above, and what they take.
+    /// The number of pages on the path from the root. `bytes` is their total size.
     depth: usize,
     bytes: usize,
     take: &'a mut Take<'a>,
 }
 
 impl<R: Read + Seek> Walk<'_, R> {
-    /// All rows of a tree, which follow the key `last`.
+    /// Visits all rows of the tree at page `root`. Their keys must be above `last`, which is
+    /// updated.
     fn tree(&mut self, root: u64, last: &mut Vec<u8>) -> io::Result<()> {
         let bytes = self.pages(root)?;
         let page = Page::parse(root, &bytes)?;
@@ -251,7 +252,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         Ok(())
     }
 
-    /// A page and those that belong to it.
+    /// Reads a page with its overflow pages.
     fn pages(&mut self, number: u64) -> io::Result<Vec<u8>> {
         let bad = |what: &str| bad(format!("page {number}: {what}"));
         let at = usize::try_from(number).unwrap_or(usize::MAX);
@@ -302,8 +303,8 @@ impl<R: Read + Seek> Walk<'_, R> {
         Ok(())
     }
 
-    /// The rows of a bucket, behind whose root and sequence a small one follows
-    /// itself, as a leaf.
+    /// Visits the rows of a bucket. An inline bucket has root 0, and its leaf page follows the
+    /// bucket header in `value`.
     fn bucket(&mut self, page: &Page<'_>, value: &[u8]) -> io::Result<()> {
         let small = value.get(BUCKET_BYTES..).zip(u64_at(value, 0));
         let (small, root) = small.ok_or_else(|| page.bad("a bucket is truncated"))?;

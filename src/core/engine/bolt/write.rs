@@ -1,8 +1,8 @@
 //! Writes a bbolt file, from the first page to the last.
 //!
-//! The first page names the last one, so the rows are asked for twice: once to
-//! count pages, once to write them. Nothing is kept but one unfinished page a
-//! level: a file of any size takes the memory of a path through its trees.
+//! The first page records the page count, so the rows are generated twice: once to count pages, and
+//! once to write them. Only one unfinished page per level is kept in memory, whatever the size of
+//! the file.
 
 use std::io::{self, Write};
 
@@ -11,24 +11,24 @@ use super::page::{
     meta,
 };
 
-/// What the file is made of.
+/// The page size of the files that are written.
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// The first page of a tree.
+/// The ID of the first tree page, after the two meta pages and the freelist.
 const FIRST_PAGE: u64 = 3;
 
-/// A page is written once no more than this share of it is unused. Otherwise it grows by
-/// further pages: of rows that are little larger than a page, each would waste another one.
+/// A page is written once at most `1 / UNUSED_SHARE` of it is unused. Otherwise it grows by
+/// overflow pages: each row that is slightly larger than a page would waste another page.
 const UNUSED_SHARE: usize = 8;
 
-/// A branch of fewer is no branch; what does not fit then goes on behind it.
+/// The minimum number of children of a branch page. If they do not fit, the page overflows.
 const CHILDREN_MIN: usize = 2;
 
-/// Writes a file: `fill` is called twice and must do the same both times; with
-/// the size of the file `begin` makes what takes its bytes, and it is returned.
+/// Writes a bbolt file. `fill` is called twice, and must add the same rows both times. `begin` gets
+/// the file's size in bytes and creates the sink, which is returned.
 ///
 /// # Errors
-/// Those of the sink, and of `fill`.
+/// An error of the sink or of `fill`.
 pub fn write<W: Write>(
     fill: impl Fn(&mut Writer<'_>) -> io::Result<()>,
     begin: impl FnOnce(u64) -> W,
@@ -44,7 +44,7 @@ pub fn write<W: Write>(
     Ok(sink)
 }
 
-/// Where everything is.
+/// The root page ID and the page count of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Layout {
     root: u64,
@@ -56,11 +56,11 @@ impl Layout {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// The pages in front of the trees.
+    /// Encodes the pages that precede the trees: two meta pages and the freelist.
     fn head(self) -> Vec<u8> {
         let mut head = Vec::with_capacity(3 * PAGE_BYTES);
-        // Of two good ones the later counts, so a reader that writes goes on
-        // with the other.
+        // The meta page with the later transaction is current, so bbolt's next write replaces the
+        // other one.
         for (page, transaction) in [(0, 2), (1, 1)] {
             put_header(&mut head, page, META, 0, 0);
             let page_bytes = small(PAGE_BYTES);
@@ -88,26 +88,26 @@ fn small(number: usize) -> u32 {
     u32::try_from(number).expect("no row has 4 GiB")
 }
 
-/// Takes the rows of a file, in order.
+/// Receives the buckets and rows of a bbolt file in key order, and writes their pages.
 pub struct Writer<'a> {
     sink: &'a mut dyn Write,
-    /// Whether only the lengths of values count.
+    /// True in the first pass, which only counts pages: only the lengths of values matter then.
     pub(crate) is_measuring: bool,
-    /// The next page.
+    /// The ID of the next page to write.
     next: u64,
-    /// The trees that are not finished, each within the one before.
+    /// The stack of unfinished trees: each is a bucket within the previous one.
     trees: Vec<Tree>,
 }
 
-/// A bucket in the making: of each level the rightmost page, leaves first.
+/// A bucket that is being written: the rightmost page of each level, leaves first.
 #[derive(Default)]
 struct Tree {
     levels: Vec<Node>,
-    /// The key that came last.
+    /// The last key that was added.
     last: Vec<u8>,
 }
 
-/// A page in the making.
+/// A page that is being filled.
 #[derive(Default)]
 struct Node {
     elements: Vec<Element>,
@@ -120,12 +120,13 @@ struct Element {
     flags: u32,
     key_bytes: usize,
     value_bytes: usize,
-    /// Of a branch: the page below.
+    /// The ID of the child page, if this is a branch element.
     child: u64,
 }
 
 impl Node {
-    /// Whether it is written before another row, which has no room in it.
+    /// Returns whether the page should be written before this row is added: the row does not fit,
+    /// and little space is unused.
     fn is_full(&self, key: &[u8], value: &[u8]) -> bool {
         let bytes = HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len();
         let room = bytes.next_multiple_of(PAGE_BYTES);
@@ -140,8 +141,8 @@ impl Node {
         self.data.extend_from_slice(value);
     }
 
-    /// The page of the first rows up to their keys and values, and how many bytes
-    /// those have.
+    /// Encodes the page header and the descriptors of the first `count` rows. Also returns the size
+    /// of those rows' keys and values, in bytes.
     fn head(&self, number: u64, kind: u16, count: usize) -> (Vec<u8>, usize) {
         let elements = &self.elements[..count];
         let data: usize = elements.iter().map(|row| row.key_bytes + row.value_bytes).sum();
@@ -152,7 +153,7 @@ impl Node {
         put_header(&mut head, number, kind, count, more);
         let mut place = bytes - data;
         for element in elements {
-            // Counted from the element itself.
+            // bbolt's offset is relative to the element itself.
             let distance = small(place - head.len());
             let (key_bytes, value_bytes) = (small(element.key_bytes), small(element.value_bytes));
             if kind == LEAF {
@@ -171,7 +172,7 @@ impl Node {
 }
 
 impl Writer<'_> {
-    /// Writes all trees behind the head of a file.
+    /// Writes all trees, which follow the meta and freelist pages. Returns the file's layout.
     fn fill(
         sink: &mut dyn Write,
         fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
@@ -183,10 +184,10 @@ impl Writer<'_> {
         Ok(Layout { root, pages: writer.next })
     }
 
-    /// A bucket and all that is in it.
+    /// Writes a bucket, whose contents `fill` adds.
     ///
     /// # Errors
-    /// Those of the sink, and of `fill`.
+    /// An error of the sink or of `fill`.
     pub fn bucket(
         &mut self,
         name: &[u8],
@@ -199,11 +200,11 @@ impl Writer<'_> {
         self.add(BUCKET, name, &bucket_row(root))
     }
 
-    /// A row; its key lies behind all keys before it in the bucket, and is not
-    /// empty.
+    /// Adds a row to the current bucket. The key must be non-empty, and greater than all earlier
+    /// keys of the bucket.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// An error of the sink.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.add(0, key, value)
     }
@@ -225,8 +226,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes the first rows of a level as a page, and puts it into the level
-    /// above.
+    /// Writes the first `count` rows of a level as a page, and adds the page to the parent level.
     fn close(&mut self, level: usize, count: usize) -> io::Result<()> {
         let node = &self.tree().levels[level];
         let first = node.data[..node.elements[0].key_bytes].to_vec();
@@ -237,7 +237,7 @@ impl Writer<'_> {
         }
         let parent = &tree.levels[level + 1];
         let children = parent.elements.len();
-        // One stays behind, so that the last branch of a level has two as well.
+        // One child is held back, so that the last branch page of a level also has two.
         if parent.is_full(&first, &[]) && children > CHILDREN_MIN {
             self.close(level + 1, children - 1)?;
         }
@@ -245,7 +245,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes what is left of the innermost tree; returns its root.
+    /// Writes the remaining pages of the innermost tree, and returns its root page ID.
     fn finish(&mut self) -> io::Result<u64> {
         let mut level = 0;
         while level + 1 < self.tree().levels.len() {
@@ -257,7 +257,7 @@ impl Writer<'_> {
         self.write_page(level, count)
     }
 
-    /// Writes the first rows of a level as a page, and forgets them.
+    /// Writes the first `count` rows of a level as a page, and drops them. Returns the page ID.
     fn write_page(&mut self, level: usize, count: usize) -> io::Result<u64> {
         let number = self.next;
         let node = &mut self.trees.last_mut().expect("there is a root").levels[level];

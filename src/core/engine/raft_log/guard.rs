@@ -13,20 +13,20 @@ use crate::engine::durable::{Durable, Position, SmallRow};
 use crate::engine::pinned::Pin;
 use crate::engine::{Engine as _, Rocks, rocks_files};
 
-/// The state of the files of a log.
+/// The result of checking the raft log's files for deletion or truncation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Guarded {
-    /// They have all entries.
+    /// The files have all entries.
     Whole,
-    /// They have lost entries. The next start needs a store that holds them.
+    /// The files have lost entries. The next startup needs a store that has applied those entries.
     LostEntries,
-    /// They cannot be opened again, for this reason.
+    /// The files cannot be opened again. The string gives the reason.
     Broken(String),
 }
 
 impl RaftLog {
-    /// Looks for files that another program has deleted or emptied, and writes them again as far as
-    /// that is possible.
+    /// Checks for log files that another program has deleted or emptied, and rewrites them where
+    /// possible.
     pub fn guard(&self) -> Guarded {
         if self.failure.get().is_some() {
             return Guarded::Whole;
@@ -63,12 +63,12 @@ impl RaftLog {
         }
     }
 
-    /// Records how far the log is synced, and waits for the disk if that has changed.
+    /// Records the log's synced position in the file `durable`, with an fsync if it has changed.
     pub fn record(&self) -> io::Result<()> {
         self.durable().write(&self.path)
     }
 
-    /// Syncs the log, and records that it ends there. No write may follow.
+    /// Syncs the log, and records a clean shutdown at its current end. No write may follow.
     pub fn record_stop(&self) -> io::Result<()> {
         self.flush();
         let summary = match &*self.backend.read_recursive() {
@@ -90,7 +90,7 @@ impl RaftLog {
     }
 }
 
-/// Returns the last key and the small rows of a log on RocksDB.
+/// Returns the last entry's key and the metadata rows of a log on RocksDB.
 fn summary(rocks: &Rocks) -> Position {
     let mut small = Vec::new();
     rocks.scan(META, &[], None, &mut |key, value| {

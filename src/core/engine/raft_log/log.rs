@@ -20,7 +20,7 @@ use crate::engine::{
     memory,
 };
 
-/// A file that exists only while the segments are an unfinished copy.
+/// The name of a marker file that exists only while the segments are an unfinished copy.
 pub(super) const COPYING: &str = "segment.copying";
 
 /// The errors of a read from a segment that is damaged, deleted or truncated.
@@ -29,36 +29,36 @@ const LOST_RECORD: [io::ErrorKind; 3] =
 
 /// Bytes of rows that are copied in one batch.
 const COPIED_BYTES: usize = 1 << 20;
-/// The free space that the move needs, beside twice the size of the log.
+/// The free bytes that the move to segments needs, in addition to twice the size of the log.
 const SPARE_BYTES: u64 = 16 << 20;
 
-/// The raft log of a member. It has two families: the entries, and a few small rows.
+/// The raft log of a member. It has two column families: the entries, and a few metadata rows.
 pub struct RaftLog {
     pub(super) path: PathBuf,
     pub(super) options: Options,
-    /// The small row that names the store.
+    /// The key of the metadata row that names the current store.
     pub(super) store_row: &'static [u8],
-    /// Held during each write. While the log is copied, it collects the batches.
+    /// Held during each write. While the log is copied to segments, it collects the new batches.
     pub(super) writing: Mutex<Option<Vec<Batch>>>,
-    /// Locked for writing only to replace it, after `writing`.
+    /// The current storage. Write-locked only to replace it, and only after `writing` is locked.
     pub(super) backend: RwLock<Backend>,
     /// Held while RocksDB is open beside the segments. Locked after `writing`.
     pub(super) stub: Mutex<()>,
-    /// False while the log is only inspected: it takes no write then.
+    /// False while the log is only inspected, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
     pub(super) failure: Failure,
-    /// The directory.
+    /// The log's directory, which is locked for as long as the log is open.
     pub(super) lock: File,
 }
 
 pub(super) enum Backend {
     Rocks(Box<Rocks>),
     Segments(Box<Segments>),
-    /// Segments that are only inspected.
+    /// Segments that were inspected read-only, and are not yet resumed.
     Found(Box<Found>),
 }
 
-/// The backend that a move has replaced. It is closed before the lock is released.
+/// The RocksDB backend after the move to segments. It is closed before the `stub` lock is released.
 pub(super) struct Replaced<'a> {
     backend: Backend,
     store: Option<Bytes>,
@@ -77,7 +77,8 @@ impl RaftLog {
         self.survive(work(&self.backend.read_recursive()))
     }
 
-    /// Does the same for a write. None may follow a failed one, which may have left a part.
+    /// Runs a write on the backend, under the write lock. Panics after any earlier failure, because
+    /// a failed write may have left a partial record.
     fn change(&self, work: impl FnOnce(&Backend, &mut Option<Vec<Batch>>) -> io::Result<()>) {
         let mut writing = self.writing.lock();
         assert!(self.is_resumed.load(Ordering::Relaxed), "an inspected log takes no write");
@@ -141,7 +142,8 @@ impl RaftLog {
         written.and_then(|()| segments.write(&batch, true)).map(|()| segments)
     }
 
-    /// Adds the collected batches to a copy, and makes it the log. Writes wait meanwhile.
+    /// Appends the collected batches to the copy, and makes the copy the log. Blocks writes
+    /// meanwhile.
     pub(super) fn switch(&self, copy: io::Result<Segments>) -> io::Result<Replaced<'_>> {
         let mut writing = self.writing.lock();
         let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
@@ -158,8 +160,8 @@ impl RaftLog {
         Ok(Replaced { backend: old, store, _stub: self.stub.lock() })
     }
 
-    /// Deletes the entries in RocksDB. Writes continue: it takes many syncs, and its compaction
-    /// waits for those of the store.
+    /// Deletes the entries from the replaced RocksDB database. Writes are not blocked, because this
+    /// takes many syncs, and its compaction waits for the store's compactions.
     fn empty(&self, replaced: &Replaced<'_>) {
         if let Backend::Rocks(rocks) = &replaced.backend {
             stub::write(rocks, self.store_row, replaced.store.as_deref());
@@ -232,7 +234,7 @@ impl Engine for RaftLog {
         assert_eq!(family, ENTRIES, "only entries are discarded");
         self.change(|backend, collected| {
             match backend {
-                // Deleting files would take rows from under the copy.
+                // Deleting files now would remove rows that are still being copied.
                 Backend::Rocks(_) if collected.is_some() => {}
                 Backend::Found(_) => return Err(io::ErrorKind::Unsupported.into()),
                 Backend::Rocks(rocks) => rocks.discard(family, last),
@@ -328,7 +330,7 @@ impl Engine for RaftLog {
     }
 }
 
-/// Deletes segments that have not become the log.
+/// Deletes the segments of an unfinished move from RocksDB, and their marker file.
 pub(super) fn remove_copy(path: &Path) -> io::Result<()> {
     let had_segments = segments::exist(path);
     segments::remove_all(path)?;

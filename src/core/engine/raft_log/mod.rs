@@ -4,8 +4,8 @@
 //! [`super::Engine::upgrade`], which the replica calls when all members know that format.
 //!
 //! 1. The rows are copied into segments, while writes continue. Then those writes are copied.
-//! 2. The file that marks the copy is deleted. This is the commit point: a start that finds that
-//!    file deletes the segments, and no other start does.
+//! 2. The marker file `segment.copying` is deleted. This is the commit point: a startup deletes
+//!    the segments if, and only if, it finds that file.
 //! 3. The entries in RocksDB are deleted, and it is closed. It remains for earlier releases
 //!    (`stub.rs`).
 //!

@@ -21,8 +21,8 @@ impl RaftLog {
         has(rocks_files::CURRENT) || has(durable::NAME) || segments::exist(path)
     }
 
-    /// Opens the log in a directory, and creates it if there is none. One with a gap is only
-    /// inspected.
+    /// Opens the log in a directory, and creates it if there is none. A log with skipped damage (a
+    /// `Gap`) stays read-only until it is resumed.
     ///
     /// # Errors
     /// [`Damage`].
@@ -64,7 +64,7 @@ impl RaftLog {
         let backend = match (rocks, summary) {
             (Ok(Some(rocks)), _) => Backend::Rocks(rocks.into()),
             (Ok(None), _) => Backend::Found(Found::read(path, position.as_ref(), is_final)?.into()),
-            // It continues in segments: the rename of the first one replaces it atomically.
+            // The log continues in segments: renaming the first segment replaces it atomically.
             (Err(why), Some(summary)) if is_final && !is_copying && stub::is_about_data(&why) => {
                 Backend::Found(Found::of_summary(path, &summary, &why).into())
             }
@@ -74,8 +74,8 @@ impl RaftLog {
     }
 
     /// Visits each run of valid records in a damaged log as an engine, which may lack the entries
-    /// before `from`. Of a log on RocksDB, only the first run is read. Returns the last entry that
-    /// the log is known to have had. Changes no file.
+    /// before `from`. For a log on RocksDB, only the first run is read. Returns the index of the
+    /// last entry that the log is known to have had. Changes no file.
     pub fn visit_remains(
         path: &Path,
         options: Options,
@@ -111,18 +111,19 @@ impl RaftLog {
         }
     }
 
-    /// Repairs an inspected log, and writes a batch.
+    /// Repairs an inspected log, makes it writable, and writes `batch` with an fsync.
     pub(super) fn make_writable(&self, batch: Batch) -> Result<(), Damage> {
         let (path, store) = (&*self.path, self.get(META, self.store_row));
         let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
         let mut backend = self.backend.write();
         *backend = if let Backend::Found(found) = &*backend {
-            // First: opening RocksDB ends the record of a clean stop, which a gap may need.
+            // Segments first: opening RocksDB invalidates the record of a clean shutdown, which
+            // skipping the damage may need.
             let segments = found.resume(&batch).map_err(failed)?;
             stub::write(&stub::open(path, self.options)?, self.store_row, store.as_deref());
             Backend::Segments(segments.into())
         } else {
-            // First: an abandoned copy may hold the space that RocksDB needs to open.
+            // Remove an abandoned copy first: it may use the space that RocksDB needs to open.
             remove_copy(path).map_err(failed)?;
             let rocks = Rocks::open_locked(path, self.options, None)?;
             if !batch.is_empty() {
@@ -135,8 +136,8 @@ impl RaftLog {
     }
 }
 
-/// Inspects a log on RocksDB, which was synced up to a sequence number. Returns `None` if the
-/// database says that the log has moved.
+/// Inspects a log on RocksDB, which must reach the sequence number `synced`. Returns `None` if the
+/// database says that the log has moved to segments.
 fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Rocks>, Damage> {
     let rocks = Rocks::inspect(path, options)?;
     rocks.verify()?;

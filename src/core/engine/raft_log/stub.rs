@@ -1,9 +1,10 @@
 //! The RocksDB database that remains beside the segments, for earlier releases.
 //!
-//! One that knows segments deletes them unless it finds the row [`MOVED`]. One that does not reads
-//! the row that names the store, sees the format there, and refuses to start. It also deletes the
-//! stores that the row does not name, so the row is kept up to date, and is invalid while it
-//! changes. The segments have all of this, so a damaged database is created again.
+//! An earlier release that knows segments deletes them unless it finds the row [`MOVED`]. A release
+//! that does not know them reads the row that names the store, sees the format there, and refuses
+//! to start. It also deletes the stores that the row does not name, so the row is kept up to date,
+//! and is invalid while it changes. The segments hold the same data, so a damaged database is
+//! recreated.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -14,10 +15,10 @@ use crate::engine::{Batch, Damage, Engine as _, Family, Options, Rocks, rocks_fi
 pub(super) const ENTRIES: Family = Family(0);
 pub(super) const META: Family = Family(1);
 
-/// The row which says that the log is in segments.
+/// The key of the row that marks the log as moved to segments.
 pub(super) const MOVED: &[u8] = b"moved_to_segments";
 
-/// Opens the database in a locked directory, or replaces it by an empty one.
+/// Opens the stub database in a locked directory. A damaged database is replaced by an empty one.
 pub(super) fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
     if let Err(damage) = Rocks::inspect(path, options).and_then(|rocks| rocks.verify()) {
         if !is_about_data(&damage) {
@@ -31,7 +32,7 @@ pub(super) fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
     Rocks::open_locked(path, options, None)
 }
 
-/// Makes sure that the database has both rows.
+/// Ensures that the database has the `MOVED` row, and that `store_row` has the value `store`.
 pub(super) fn mark(rocks: &Rocks, store_row: &[u8], store: Option<&[u8]>) {
     if rocks.get(META, MOVED).is_none() || rocks.get(META, store_row).as_deref() != store {
         let mut batch = Batch::default();
@@ -44,8 +45,8 @@ pub(super) fn mark(rocks: &Rocks, store_row: &[u8], store: Option<&[u8]>) {
     }
 }
 
-/// Does the same as [`mark`], and leaves no entries, and no rows in the write-ahead log: a job that
-/// deletes `*.log` would take them.
+/// Calls [`mark`], deletes all entries, and flushes. No rows stay in RocksDB's write-ahead log,
+/// where a cleanup job that deletes `*.log` would destroy them.
 pub(super) fn write(rocks: &Rocks, store_row: &[u8], store: Option<&[u8]>) {
     mark(rocks, store_row, store);
     let mut has_entries = false;

@@ -2,11 +2,12 @@
 //!
 //! The first sync of a block must also commit the file system's journal, even if the block is
 //! allocated: three writes, one after the other. So a record that needs new blocks is followed by
-//! zeros, and its sync pays for all records that will replace them.
+//! zeros, and its sync commits the blocks for all later records that overwrite those zeros.
 //!
 //! - Zeros replace allocated space, which reads as zeros too. So a power cut leaves the same
 //!   bytes with or without them, and they need no space that the log has not allocated.
-//! - An idle member writes none, and neither does a flood: they would double its bytes.
+//! - No zeros are written while a member is idle, nor under heavy load, where they would double
+//!   the bytes written.
 //! - Only ext4 and XFS get them. A file system that copies on write would gain nothing.
 //!
 //! A spare segment that is prepared in advance would need a thread, free space, and states of its
@@ -19,25 +20,26 @@ use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 
 use crate::engine::space::overwrites;
 
-/// The least space that is allocated ahead.
+/// The minimum size of a preallocation, in bytes.
 const ALLOCATED_BYTES_MIN: usize = 256 << 10;
-/// The zeros that one sync carries.
+/// The bytes of zeros that one sync writes after the last record.
 const ZEROS_BYTES: usize = 512 << 10;
-/// The mean bytes of a sync up to which zeros save more than they cost.
+/// The mean bytes per sync above which no zeros are written, as they would cost more than they
+/// save.
 const SYNC_BYTES_MAX: usize = 64 << 10;
-/// Zeros are written page by page. A larger write makes a large folio, which the kernel would walk
-/// and count as written at each sync.
+/// One page of zeros, the unit in which zeros are written. A larger write makes a large folio,
+/// which the kernel would walk and count as written at each sync.
 const PAGE: [u8; 4096] = [0; 4096];
 
-/// The prepared part of a segment.
+/// Tracks the preallocated and the zero-filled space after the last record of a segment.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Ahead {
-    /// The end of the last allocation, and that of the last one that has succeeded.
+    /// The end offset of the last `fallocate` request. `allocated` is that of the last success.
     requested: usize,
     allocated: usize,
-    /// The end of the zeros.
+    /// The byte offset at which the written zeros end.
     zeroed: usize,
-    /// The moving mean of the bytes of a sync.
+    /// The moving average of the bytes per sync.
     sync_bytes: usize,
 }
 
@@ -47,7 +49,7 @@ impl Ahead {
         Ahead { requested: length, allocated: length, ..Ahead::default() }
     }
 
-    /// Returns the state for another file of the same log.
+    /// Returns the state for the next segment file, which keeps only the average sync size.
     pub(super) fn of_next(self) -> Ahead {
         Ahead { sync_bytes: self.sync_bytes, ..Ahead::default() }
     }
@@ -55,13 +57,13 @@ impl Ahead {
     /// Allocates space for a record from `start` to `end`, and for later ones up to `limit`.
     pub(super) fn allocate(&mut self, file: &File, (start, end): (usize, usize), limit: usize) {
         if end > self.requested && end < limit {
-            // The store needs the last space of a disk, to drop its deleted rows.
+            // Leave most free space to the store, which needs it to compact away deleted rows.
             let free = fstatvfs(file).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
             let spare = usize::try_from(free / 16).unwrap_or(limit).max(ALLOCATED_BYTES_MIN);
             let wanted = (4 * end).clamp(ALLOCATED_BYTES_MIN, end.saturating_add(spare));
             self.requested = wanted.next_multiple_of(PAGE.len()).min(limit);
             let length = (self.requested - start) as u64;
-            // Without the space, or the call, the file grows with each write.
+            // If `fallocate` fails or is unsupported, the file grows with each write.
             if fallocate(file, FallocateFlags::empty(), start as u64, length).is_ok() {
                 self.allocated = self.requested;
             }
@@ -78,7 +80,7 @@ impl Ahead {
         self.zeroed = (from + ZEROS_BYTES).min(self.allocated / PAGE.len() * PAGE.len());
         if from < self.zeroed && overwrites(fstatfs(file)) {
             let mut pages = (from..self.zeroed).step_by(PAGE.len());
-            // The records do not need the zeros.
+            // An error is ignored: the zeros are only an optimization.
             pages.try_for_each(|at| file.write_all_at(&PAGE, at as u64)).ok();
         }
     }
@@ -90,8 +92,8 @@ mod tests {
 
     const LIMIT: usize = 4 << 20;
 
-    /// Syncs records in a file of ones, so that zeros show. Returns how many records did not
-    /// replace zeros alone.
+    /// Syncs records of `bytes` each into a file of ones, so that zeros show. Returns how many
+    /// records were written over space that was not fully zeroed.
     fn unprepared(file: &File, bytes: usize) -> usize {
         file.write_all_at(&vec![1; LIMIT], 0).unwrap();
         let (mut ahead, mut found, mut count) = (Ahead::default(), vec![0; bytes], 0);

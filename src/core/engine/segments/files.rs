@@ -17,18 +17,20 @@ use crate::engine::rocks_files::is_shorter;
 use crate::engine::{Batch, Change, Family, Flaw, Throttle, Visit};
 use kat_proto::paths::unless_missing;
 
-/// The size of a segment, unless one batch is larger. Space is given back in these units, and each
-/// new segment costs two syncs.
+/// The size of a segment, unless one batch is larger. Disk space is freed in whole segments, and
+/// each new segment costs two syncs.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The segments of one directory. After an error of a write, no further write may follow.
+/// The raft log's segment files in one directory. After a write error, no write may follow.
 pub(in crate::engine) struct Segments {
     directory: PathBuf,
     pub(super) segment_bytes: usize,
-    /// Locked before `rows`, and held during a sync. Readers never wait for it.
+    /// The segment being written. Locked before `rows`, and held during a sync. Readers never wait
+    /// for it.
     last: Mutex<Last>,
     rows: RwLock<Rows>,
-    /// The loss of an earlier segment has been reported.
+    /// The first segment number that `guard` checks. The loss of an earlier one is already
+    /// reported.
     intact_from: AtomicU64,
 }
 
@@ -49,7 +51,7 @@ impl Segments {
         }
     }
 
-    /// Appends a batch. With `sync`, it and all before it are durable on return.
+    /// Appends a batch. With `sync`, this batch and all earlier ones are durable on return.
     pub(in crate::engine) fn write(&self, batch: &Batch, sync: bool) -> io::Result<()> {
         let mut last = self.last.lock();
         if last.end + record::length(batch) > self.segment_bytes {
@@ -70,16 +72,17 @@ impl Segments {
         self.last.lock().sync()
     }
 
-    /// Forgets the rows of the first family up to a key, and deletes the segments that held them.
-    /// Those in other segments return at the next start.
+    /// Drops the entries up to and including `key`, and deletes the segments that become unused.
+    /// Dropped entries in the remaining segments reappear at the next startup.
     pub(in crate::engine) fn discard(&self, key: &[u8]) -> io::Result<()> {
         let mut last = self.last.lock();
         self.rows.write().discard(key);
         self.release(&mut last)
     }
 
-    /// Deletes the segments that are not needed. A record says so first: after a power cut, any of
-    /// the files may be back, and a missing one must not look like a deleted one.
+    /// Deletes the segments that hold no live entry. A synced record first names the oldest needed
+    /// segment: a power cut may undo any deletion, and a lost file must not look like a deleted
+    /// one.
     fn release(&self, last: &mut Last) -> io::Result<()> {
         let oldest = self.rows.read().oldest().unwrap_or(last.preamble.number);
         if oldest == last.marks.oldest {
@@ -105,10 +108,10 @@ impl Segments {
         unless_missing(names::seal(&self.directory, number))
     }
 
-    /// Visits rows in ascending order. It ends early if rows are replaced meanwhile.
+    /// Visits rows in ascending order. The scan ends early if entries are replaced meanwhile.
     ///
     /// # Errors
-    /// Those of the disk; `InvalidData` for a wrong checksum.
+    /// An I/O error, or `InvalidData` for a wrong checksum.
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
@@ -119,7 +122,8 @@ impl Segments {
         scan((&self.directory, &self.rows), family, range, visit, &restore)
     }
 
-    /// Returns the synced end. The rows in it may be those of later, unsynced batches.
+    /// Returns the synced end of the log. Its last key and metadata rows may come from later,
+    /// unsynced batches.
     pub(in crate::engine) fn position(&self) -> Position {
         let last = self.last.lock();
         let rows = self.rows.read();
@@ -132,8 +136,8 @@ impl Segments {
         }
     }
 
-    /// Looks for segments that another program has deleted or emptied, and makes sure that later
-    /// batches and the small rows reach a file. Returns whether records were lost.
+    /// Checks for segments that another program has deleted or emptied, and ensures that later
+    /// batches and the metadata rows reach a file. Returns whether records were lost.
     pub(in crate::engine) fn guard(&self) -> io::Result<bool> {
         let mut last = self.last.lock();
         let kept = last.keep(&self.directory)?;
@@ -147,7 +151,7 @@ impl Segments {
             is_shorter(&path, PREAMBLE_BYTES as u64) || (kept == Kept::Emptied && number + 1 == end)
         };
         let lost = (oldest.max(self.intact_from.load(Ordering::Relaxed))..end).rfind(is_lost);
-        // It may have been released meanwhile.
+        // The missing segment may have been deleted by `release` meanwhile.
         let Some(lost) = lost.filter(|lost| *lost >= self.last.lock().marks.oldest) else {
             return Ok(kept != Kept::Whole);
         };
@@ -159,9 +163,9 @@ impl Segments {
         Ok(true)
     }
 
-    /// Reads all synced records from the disk, the newest segment first, and ends at the first
-    /// damage: a discard that deletes that segment deletes the earlier ones too. If it is in the
-    /// last segment, the log continues in a new one.
+    /// Verifies all synced records on disk, newest segment first, and stops at the first damage: a
+    /// discard that deletes that segment also deletes the earlier ones. If the last segment is
+    /// damaged, the log continues in a new segment.
     pub(in crate::engine) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
         let (newest, mut end) = {
             let last = self.last.lock();
@@ -171,7 +175,7 @@ impl Segments {
         for number in (0..=newest).rev().take_while(is_needed) {
             match scrub::check(&self.directory, (number, end), number == newest, throttle) {
                 Ok(preamble) => end = usize::try_from(preamble.previous_end).unwrap_or(usize::MAX),
-                // It was released meanwhile.
+                // The segment was deleted by `release` meanwhile.
                 Err(_) if !is_needed(&number) => break,
                 Err(Flaw::Damaged(why)) => return Err(self.isolate(number, why)),
                 Err(flaw) => return Err(flaw),
@@ -180,24 +184,25 @@ impl Segments {
         Ok(())
     }
 
-    /// Makes sure that a damaged segment takes no more records.
+    /// Ensures that no more records are appended to a damaged segment, and returns the scrub's
+    /// error.
     fn isolate(&self, number: u64, why: String) -> Flaw {
         let mut last = self.last.lock();
         let is_last = last.preamble.number == number;
         let sealed = if is_last { self.begin_segment(&mut last) } else { Ok(()) };
-        // It may hold no rows.
+        // The damaged segment may hold no entries, and can then be deleted at once.
         if let Err(error) = sealed.and_then(|()| self.release(&mut last)) {
             return Flaw::Damaged(format!("{why}; {error}"));
         }
         Flaw::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
     }
 
-    /// Tells whether the start has removed a torn write from the last segment.
+    /// Returns whether a torn write was removed from the last segment at startup.
     pub(in crate::engine) fn was_torn(&self) -> bool {
         self.last.lock().was_torn
     }
 
-    /// Returns the size of all files.
+    /// Returns the total size of the segment files, in bytes.
     pub(in crate::engine) fn disk_bytes(&self) -> u64 {
         let files = names::list(&self.directory).unwrap_or_default();
         files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum()

@@ -21,7 +21,7 @@ use crate::engine::{Batch, Damage, Family, Gap, Visit};
 /// Bytes of rows that are copied in one batch.
 const COPIED_BYTES: usize = 1 << 20;
 
-/// Segments that can be read, and not yet written.
+/// The raft log's segments as inspected at startup: readable, but not yet writable.
 pub(in crate::engine) struct Found {
     directory: PathBuf,
     rows: RwLock<Rows>,
@@ -40,7 +40,7 @@ impl Found {
     /// if `is_final`.
     ///
     /// # Errors
-    /// Damage that hides the small rows or the end of the log; or the disk refuses.
+    /// Damage that hides the metadata rows or the end of the log, or an I/O error.
     pub(in crate::engine) fn read(
         directory: &Path,
         position: Option<&Position>,
@@ -62,8 +62,8 @@ impl Found {
         Ok(Found { directory: directory.to_owned(), rows: RwLock::new(rows), state })
     }
 
-    /// Stands in for a damaged log that has no segments yet, with the small rows and the last key
-    /// that were recorded for it.
+    /// Builds a substitute for a damaged log that is still on RocksDB, from the metadata rows and
+    /// the last key that its clean shutdown recorded.
     pub(in crate::engine) fn of_summary(
         directory: &Path,
         summary: &Position,
@@ -83,7 +83,7 @@ impl Found {
         }
     }
 
-    /// Does the same as [`Segments::scan`].
+    /// Visits rows in ascending order, like [`Segments::scan`].
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
@@ -93,8 +93,8 @@ impl Found {
         scan((&self.directory, &self.rows), family, range, visit, &|| Ok(()))
     }
 
-    /// Removes a torn write or the damaged segments, and writes a batch that puts only small rows.
-    /// This value has no rows afterwards.
+    /// Makes the log writable: removes a torn write or the damaged segments, and writes `batch`,
+    /// which may put only metadata rows. The rows move to the result, and leave `self` empty.
     pub(in crate::engine) fn resume(&self, batch: &Batch) -> io::Result<Segments> {
         let directory = &*self.directory;
         match &self.state {
@@ -124,8 +124,8 @@ impl Found {
         }
     }
 
-    /// Writes the rows that remain after a batch into one segment, which needs no earlier one. Its
-    /// rename is the commit point.
+    /// Applies `batch`, and writes the remaining rows into one new segment that needs no earlier
+    /// one. Renaming that segment is the commit point.
     fn rewrite(&self, number: u64, batch: &Batch) -> io::Result<()> {
         let marks = Marks { synced: 0, oldest: number };
         let encoded = record::encode(batch, marks, 0, 0);

@@ -12,32 +12,33 @@ use super::recovery::Read;
 use crate::engine::pinned;
 use crate::engine::{Batch, synced};
 
-/// The open file of a segment. The position of the file is `end`.
+/// The open segment that records are appended to. The file offset always equals `end`.
 pub(super) struct Last {
     file: File,
     pub(super) preamble: Preamble,
     pub(super) marks: Marks,
     pub(super) end: usize,
     ahead: Ahead,
-    /// The end when [`Last::keep`] last found the file whole.
+    /// The value of `end` when [`Last::keep`] last found the file intact.
     checked: usize,
-    /// Whether the start has removed a torn write from it.
+    /// Whether a torn write was removed from this segment at startup.
     pub(super) was_torn: bool,
 }
 
-/// The state of the file, after [`Last::keep`].
+/// The state of the open segment's file, after [`Last::keep`] has checked it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kept {
-    /// It has its name and its records.
+    /// The file exists under its name, with all of its records.
     Whole,
-    /// It was deleted, and no copy can be written now.
+    /// The file was deleted, and no copy can be written now.
     Unnamed,
-    /// It has lost records.
+    /// The file was truncated, and has lost records.
     Emptied,
 }
 
 impl Last {
-    /// Writes a segment with its head, and makes it durable under its name.
+    /// Writes a new segment whose first record is `head`, and makes it durable under its final
+    /// name.
     pub(super) fn create(
         directory: &Path,
         place: (u64, usize),
@@ -48,7 +49,8 @@ impl Last {
         last.publish(directory).map(|()| last)
     }
 
-    /// Writes a segment with its head. It has no name before [`Last::publish`].
+    /// Writes a new segment whose first record is `head`, under a temporary name until
+    /// [`Last::publish`].
     pub(super) fn begin(
         directory: &Path,
         (number, previous_end): (u64, usize),
@@ -67,19 +69,20 @@ impl Last {
         Ok(last)
     }
 
-    /// Prepares space as the previous segment did, so that the sync of the head carries the zeros.
+    /// Preallocates space, and inherits the previous segment's average sync size, so that the first
+    /// sync also writes the zeros.
     pub(super) fn follow(&mut self, previous: &Last, limit: usize) {
         self.ahead = previous.ahead.of_next();
         self.ahead.allocate(&self.file, (self.end, self.end), limit);
     }
 
-    /// Makes a new segment durable under its name.
+    /// Syncs a new segment, and durably renames it to its final name.
     pub(super) fn publish(&mut self, directory: &Path) -> io::Result<()> {
         self.sync()?;
         synced::rename(&directory.join(NEW), &names::path(directory, self.preamble.number, OPEN))
     }
 
-    /// Continues a segment after its last valid record.
+    /// Reopens a segment for appending after its last valid record, and truncates a torn write.
     pub(super) fn resume(directory: &Path, read: &Read, bytes: &[u8]) -> io::Result<Last> {
         let &Read { preamble, marks, end, is_torn } = read;
         let path = names::path(directory, preamble.number, OPEN);
@@ -100,7 +103,8 @@ impl Last {
         Ok(Last { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
     }
 
-    /// Writes a record, and returns its header and table. Space is allocated ahead up to `limit`.
+    /// Appends a batch as a record, and returns the record's header and row table. Space is
+    /// preallocated up to the offset `limit`.
     pub(super) fn append(&mut self, batch: &Batch, limit: usize) -> io::Result<Vec<u8>> {
         let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
         let end = self.end + record::length(batch);
@@ -128,8 +132,8 @@ impl Last {
         Ok(())
     }
 
-    /// Checks the file, and writes it again if another program has deleted it. Its extension
-    /// attracts jobs that clean up text logs, and earlier releases accept no other.
+    /// Checks the file, and rewrites it if another program has deleted it. Jobs that clean up text
+    /// logs match its `.log` extension, and earlier releases accept no other extension.
     pub(super) fn keep(&mut self, directory: &Path) -> io::Result<Kept> {
         let own = self.file.metadata()?;
         if own.len() < self.end as u64 || !self.has_checked_bytes()? {
@@ -163,8 +167,8 @@ impl Last {
         Ok(Kept::Whole)
     }
 
-    /// Tells whether the first and the last bytes of the previous check are there. A write after a
-    /// truncation restores the length, and leaves zeros.
+    /// Returns whether the preamble and the last byte of the previous check are still in the file.
+    /// The length is not enough: a write after a truncation restores it, and leaves zeros.
     fn has_checked_bytes(&self) -> io::Result<bool> {
         let (mut preamble, mut end) = ([0; PREAMBLE_BYTES], [0]);
         let read = self.file.read_exact_at(&mut preamble, 0);
@@ -183,7 +187,7 @@ impl Last {
     }
 }
 
-/// Creates the file of a segment that has no name yet. Its directory may have been deleted.
+/// Creates a segment file under the temporary name, and the directory too if it was deleted.
 fn create_new(directory: &Path) -> io::Result<File> {
     if !directory.exists() {
         pinned::create_dir_all(directory)?;

@@ -5,17 +5,17 @@
 //! preamble, head, records…    preamble, head, records…    preamble, head, records…, zeros
 //! ```
 //!
-//! A record is one batch (`record.rs`). The rows of the first family stay in their records, and
-//! memory holds their positions. The other families are small: memory holds their rows, and the
-//! first record of each segment, its head, repeats them (`rows.rs`). So the oldest segment can be
-//! deleted as soon as it holds no row of the first family. `files.rs` appends and reads.
-//! `found.rs` opens the segments: `recovery.rs` after a stop or a crash, `salvage.rs` after damage.
-//! `scrub.rs` checks the files of a running log.
+//! A record is one batch (`record.rs`). The rows of the first family (the raft entries) stay in
+//! their records, and memory holds their positions. The other families have a few metadata rows,
+//! called small rows. Memory holds those, and the first record of each segment, its head, repeats
+//! them (`rows.rs`). So the oldest segment can be deleted as soon as it holds no live entry.
+//! `files.rs` appends and reads. `found.rs` opens the segments: `recovery.rs` after a shutdown or a
+//! crash, `salvage.rs` after damage. `scrub.rs` checks the files of a running log.
 //!
-//! - A segment gets its name when its preamble and head are durable, and after the previous one is.
-//!   Only the last segment can have a torn write.
-//! - Space is prepared ahead, which makes a sync faster (`ahead.rs`). Files are never reused, so
-//!   what was not written reads as zeros.
+//! - A segment gets its final name once its preamble and head, and the previous segment, are
+//!   durable. Only the last segment can have a torn write.
+//! - Space is preallocated, which makes a sync faster (`ahead.rs`). Files are never reused, so
+//!   unwritten bytes read as zeros.
 //! - The keys of the first family have eight bytes.
 
 mod ahead;

@@ -10,7 +10,7 @@ use crate::engine::{Damage, pinned};
 pub const SEALED: &str = "sealed";
 /// The extension of the last segment.
 pub(super) const OPEN: &str = "log";
-/// The name of a segment until its head is durable.
+/// The temporary file name of a new segment, until its first record is durable.
 pub(super) const NEW: &str = "segment.new";
 
 pub(super) fn path(directory: &Path, number: u64, extension: &str) -> PathBuf {
@@ -33,8 +33,8 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// Refuses a segment from `oldest` on that exists under both names. No member leaves that: an older
-/// copy of the directory was mixed with it.
+/// Fails if a segment from `oldest` on exists both as open and as sealed. A member never leaves
+/// both names, so an older copy of the directory was mixed into this one.
 pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> {
     let files = list(directory).unwrap_or_default();
     let twins = files.windows(2).find(|pair| pair[0].0 == pair[1].0 && oldest <= pair[0].0);
@@ -43,7 +43,7 @@ pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> 
     })
 }
 
-/// Tells whether a file has the name of the last segment.
+/// Returns whether a path has the extension of an open (not yet sealed) segment.
 pub(super) fn is_open(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == OPEN)
 }
@@ -53,7 +53,8 @@ pub(in crate::engine) fn exist(directory: &Path) -> bool {
     list(directory).is_ok_and(|files| !files.is_empty())
 }
 
-/// Renames a segment whose successor is durable. If the last file is sealed, one is missing.
+/// Renames a segment to its sealed name, once its successor is durable. So if the last file is
+/// sealed, a segment is missing.
 pub(super) fn seal(directory: &Path, number: u64) -> io::Result<()> {
     pinned::rename(path(directory, number, OPEN), path(directory, number, SEALED))
 }

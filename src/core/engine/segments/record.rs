@@ -10,8 +10,8 @@
 //! ```
 //!
 //! `synced` is the position up to which the segment was durable when the record was written, and
-//! `oldest` the number of the first segment that is still needed. No client knows the salt, so no
-//! value can pass for a header.
+//! `oldest` the number of the first segment that is still needed. No client knows the salt, so a
+//! client's value cannot be mistaken for a header.
 
 use std::ops::Range;
 
@@ -32,14 +32,14 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
-/// The family whose rows stay on disk.
+/// The column family of the raft entries, whose rows are read from disk instead of kept in memory.
 pub(super) const LARGE: Family = Family(0);
 
-/// The beginning of a segment.
+/// The fixed-size header at the start of a segment file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Preamble {
     pub(super) number: u64,
-    /// Where the last record of the previous segment ends.
+    /// The byte offset at which the last record of the previous segment ends.
     pub(super) previous_end: u64,
     pub(super) salt: u32,
 }
@@ -61,17 +61,18 @@ impl Preamble {
     }
 }
 
-/// The fields of a record that describe its segment.
+/// The log's state as each record header stores it: the offset up to which the segment was synced,
+/// and the number of the oldest segment that is still needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Marks {
     pub(super) synced: usize,
     pub(super) oldest: u64,
 }
 
-/// A valid record.
+/// One batch as stored in a segment, with valid checksums.
 pub(super) struct Record<'a> {
     pub(super) marks: Marks,
-    /// Its position in the segment.
+    /// The record's byte offset in the segment.
     pub(super) start: usize,
     table: &'a [u8],
     data: &'a [u8],
@@ -81,12 +82,12 @@ pub(super) struct Record<'a> {
 pub(super) struct Row<'a> {
     pub(super) family: Family,
     pub(super) change: Change<'a>,
-    /// The position of its data in the segment, and their checksum.
+    /// The byte range of the row's data in the segment. `checksum` covers that range.
     pub(super) place: Range<usize>,
     pub(super) checksum: u32,
 }
 
-/// Returns the header and the table for a batch, whose bytes are the data.
+/// Encodes the header and the row table of a batch's record. The batch's bytes follow as the data.
 pub(super) fn encode(batch: &Batch, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
     let mut table = Vec::with_capacity(batch.len() * ROW_BYTES);
     for (family, change) in batch.changes() {
@@ -105,7 +106,7 @@ pub(super) fn encode(batch: &Batch, marks: Marks, salt: u32, start: usize) -> Ve
     frame(&table, batch.bytes(), marks, salt, start)
 }
 
-/// Puts a header before a table.
+/// Encodes a record's header, followed by its row `table`. `data` is the data's length in bytes.
 pub(super) fn frame(table: &[u8], data: usize, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + table.len());
     bytes.extend(TAG);
@@ -119,12 +120,12 @@ pub(super) fn frame(table: &[u8], data: usize, marks: Marks, salt: u32, start: u
     bytes
 }
 
-/// Returns the length of the record of a batch.
+/// Returns the size of a batch's record, in bytes.
 pub(super) fn length(batch: &Batch) -> usize {
     HEADER_BYTES + batch.len() * ROW_BYTES + batch.bytes() + END.len()
 }
 
-/// Returns the marks of the header at a position, if there is a valid one.
+/// Returns the marks of the record header at offset `start`, if a valid header is there.
 pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<Marks> {
     let header = segment.get(start..)?.get(..HEADER_BYTES)?;
     let is_valid =
@@ -146,7 +147,7 @@ impl<'a> Record<'a> {
     /// Reads and checks the record at a position.
     ///
     /// # Errors
-    /// The first part of the record that is invalid or beyond the end of the segment.
+    /// The byte range of the record's first part that is invalid or beyond the segment's end.
     pub(super) fn decode(segment: &'a [u8], salt: u32, start: usize) -> Result<Self, Range<usize>> {
         let table_at = start + HEADER_BYTES;
         let marks = marks_at(segment, salt, start).ok_or(start..table_at)?;
@@ -201,7 +202,7 @@ fn header_checksum(header: &[u8], salt: u32, start: usize) -> u32 {
     crc32c_append(crc32c_append(salt, &(start as u64).to_le_bytes()), header)
 }
 
-/// Narrows a length or a position.
+/// Converts a length or an offset to the `u32` that the format stores.
 pub(super) fn short(number: usize) -> u32 {
     u32::try_from(number).expect("a batch is far smaller than 4 GiB")
 }

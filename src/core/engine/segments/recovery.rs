@@ -1,4 +1,4 @@
-//! Reads the segments of a directory, and tells a torn write from damage.
+//! Reads the segments of a directory at startup, and distinguishes a torn write from damage.
 //!
 //! A power cut keeps any sectors of what was written since the last sync; the others read as zeros.
 //! The first invalid record of the last segment is judged like this:
@@ -25,32 +25,32 @@ use crate::engine::durable::Position;
 
 const SECTOR: usize = 512;
 
-/// What the segments of a directory hold.
+/// The contents of an undamaged log's segments, as read at startup.
 pub(super) struct Recovered {
     pub(super) rows: Rows,
-    /// The last segment, and its bytes.
+    /// The result of reading the last segment. `bytes` is that segment's contents.
     pub(super) last: Read,
     pub(super) bytes: Vec<u8>,
-    /// Earlier segments that are needed, and still have the name of an open one.
+    /// The numbers of earlier segments that are needed, but were not yet renamed to `.sealed`.
     pub(super) unsealed: Vec<u64>,
 }
 
-/// What one segment holds beside its rows.
+/// The result of reading one segment, apart from its rows.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) preamble: Preamble,
-    /// Those of the last valid record.
+    /// The marks of the last valid record.
     pub(super) marks: Marks,
-    /// The position after that record.
+    /// The byte offset at which the last valid record ends.
     pub(super) end: usize,
-    /// Whether a torn write follows.
+    /// Whether a torn write follows the last valid record.
     pub(super) is_torn: bool,
 }
 
 /// Reads all segments that are needed, and changes nothing. They were synced up to `position`.
 ///
 /// # Errors
-/// A segment is missing or damaged, or the disk refuses.
+/// A segment is missing or damaged, or an I/O error occurs.
 pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<Recovered, Damage> {
     let io = |path: &Path, why| Damage::Io(format!("{}: {why}", path.display()));
     let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
@@ -92,7 +92,7 @@ pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<R
 /// Visits the valid records of a segment.
 ///
 /// # Errors
-/// The damage, in words.
+/// A description of the damage.
 pub(super) fn read(
     bytes: &[u8],
     number: u64,
@@ -102,7 +102,7 @@ pub(super) fn read(
     read_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
 }
 
-/// Does the same as [`read`] from `end` on. `marks` are those of the record that ends there.
+/// Visits records like [`read`], from offset `end`. `marks` belong to the record that ends there.
 pub(super) fn read_from(
     bytes: &[u8],
     preamble: Preamble,
@@ -131,15 +131,15 @@ pub(super) fn read_from(
     Ok(Read { preamble, marks, end, is_torn: written > end })
 }
 
-/// Returns the length without the zeros at the end.
+/// Returns the length of `bytes` without trailing zeros.
 pub(super) fn written_length(bytes: &[u8]) -> usize {
     let zeros = bytes.rchunks_exact(SECTOR).take_while(|sector| **sector == [0; SECTOR]).count();
     let rest = &bytes[..bytes.len() - zeros * SECTOR];
     rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Tells whether a part of a record touches a sector in which nothing of that record, or of a later
-/// one, was written.
+/// Returns whether `part` of the record at offset `record` touches an unwritten sector: one that
+/// has only zeros from the record's start on.
 fn has_hole(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
     (part.start / SECTOR..part.end.div_ceil(SECTOR)).any(|sector| {
         let (start, end) = (record.max(sector * SECTOR), bytes.len().min((sector + 1) * SECTOR));

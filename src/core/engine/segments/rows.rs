@@ -1,4 +1,4 @@
-//! [`Rows`]: the rows that the records of all segments amount to, as memory holds them.
+//! [`Rows`]: the in-memory index of the rows that result from the records of all segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -9,19 +9,19 @@ use super::record::{LARGE, Record, Row, short};
 use crate::engine::durable::SmallRow;
 use crate::engine::{Batch, Change, Family};
 
-/// Bytes of neighbouring rows that are read from a file at once.
+/// The most bytes of adjacent entries that are read from a segment with one call.
 const SPAN_BYTES_MAX: u32 = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Rows {
-    /// The rows of the first family, in ascending order.
+    /// The disk locations of the raft entries, in ascending key order.
     large: VecDeque<Place>,
     small: BTreeMap<(Family, Vec<u8>), Bytes>,
-    /// How often rows of the first family were replaced or deleted.
+    /// Counts the changes that replaced or deleted entries, so that a scan can detect them.
     pub(super) rewrites: u64,
 }
 
-/// Where the key and the value of a row are on disk.
+/// The location of an entry's key and value in a segment, with their checksum.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) key: [u8; 8],
@@ -79,7 +79,7 @@ impl Rows {
         start..to.map_or(self.large.len(), |to| self.before(to)).max(start)
     }
 
-    /// Forgets the rows of the first family up to and including a key.
+    /// Drops the entries up to and including the key `last` from the index.
     pub(super) fn discard(&mut self, last: &[u8]) {
         self.large.drain(..self.up_to(last));
         if self.large.capacity() > 4 * self.large.len() + 1024 {
@@ -87,23 +87,23 @@ impl Rows {
         }
     }
 
-    /// Forgets all rows of the first family.
+    /// Drops all entries from the index, and keeps the metadata rows.
     pub(super) fn forget_large(&mut self) {
         self.large.clear();
     }
 
-    /// Returns the last key of the first family.
+    /// Returns the key of the last entry.
     pub(super) fn last_key(&self) -> Option<u64> {
         self.large.back().map(|place| u64::from_be_bytes(place.key))
     }
 
-    /// Returns the last key of the first family in a segment or an earlier one.
+    /// Returns the key of the last entry that is stored in `segment` or an earlier one.
     pub(super) fn last_key_in(&self, segment: u64) -> Option<u64> {
         let place = self.large.iter().rfind(|place| place.segment <= segment)?;
         Some(u64::from_be_bytes(place.key))
     }
 
-    /// Returns all rows of the other families.
+    /// Returns all metadata rows.
     pub(super) fn all_small(&self) -> Vec<SmallRow> {
         let rows = self.small.iter().map(|((family, key), value)| SmallRow {
             family: family.0.into(),
@@ -113,7 +113,7 @@ impl Rows {
         rows.collect()
     }
 
-    /// Replaces all rows of the other families.
+    /// Replaces all metadata rows.
     pub(super) fn set_small(&mut self, rows: &[SmallRow]) {
         let rows = rows.iter().filter_map(|SmallRow { family, key, value }| {
             let family = Family(u8::try_from(*family).ok()?);
@@ -122,13 +122,13 @@ impl Rows {
         self.small = rows.collect();
     }
 
-    /// Returns the number of the oldest segment that holds a row of the first family.
+    /// Returns the number of the oldest segment that holds a live entry.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.large.iter().map(|place| place.segment).min()
     }
 
-    /// Returns the first rows of a range that follow one another in one file, at least one if the
-    /// range has any.
+    /// Returns the locations of the first entries of a key range that one read of one file can
+    /// fetch. The result is empty only if the range is.
     pub(super) fn span(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Place> {
         let mut span: Vec<Place> = Vec::new();
         for place in self.large.range(self.within(from, to)) {
@@ -145,7 +145,7 @@ impl Rows {
         span
     }
 
-    /// Returns the rows of another family in a range.
+    /// Returns the metadata rows of the column family `of` in a key range.
     pub(super) fn small(
         &self,
         of: Family,
@@ -158,7 +158,7 @@ impl Rows {
             .collect()
     }
 
-    /// Returns the head of a new segment.
+    /// Returns the first record of a new segment: a batch that repeats all metadata rows.
     pub(super) fn head(&self) -> Batch {
         let mut batch = Batch::default();
         self.small.iter().for_each(|((family, key), value)| batch.put(*family, key, value));

@@ -1,9 +1,9 @@
 //! Reads the valid records of damaged segments.
 //!
-//! A damaged record may have replaced any earlier row. So of the first family, only the rows after
-//! the last damage count. The small rows come from the head of the last segment, or from the
-//! recorded [`Position`] if the damage is in that segment. Damage after that position cannot be
-//! skipped: it may hide a vote.
+//! A damaged record may have replaced any earlier row. So only the entries after the last damage
+//! are kept. The metadata rows come from the first record of the last segment, or from the recorded
+//! [`Position`] if the damage is in that segment. Damage after that position cannot be skipped: it
+//! may hide a vote.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,20 +17,20 @@ use super::rows::Rows;
 use crate::engine::durable::Position;
 use crate::engine::{Batch, Change, Engine, Memory, Options};
 
-/// All small rows of a log, and the other rows after its last damage.
+/// The usable part of a damaged log: all metadata rows, and the entries after the last damage.
 pub(super) struct Salvaged {
     pub(super) rows: Rows,
     /// The number of the last segment.
     pub(super) newest: u64,
-    /// The last key that the first family had.
+    /// The key of the last entry that the log had, even if that entry was lost.
     pub(super) last_key: u64,
 }
 
-/// Visits a record with the number of its segment, and whether damage precedes it.
+/// A callback that gets a segment number, a record, and whether damage precedes the record.
 type VisitRecord<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
 
-/// Reads the segments of a directory, unless their damage hides the small rows or the last key.
-/// With `is_final`, nothing was written after the position.
+/// Reads damaged segments, and skips the damage. Returns `None` if the damage hides the metadata
+/// rows or the last key. `is_final` means that nothing was written after `position`.
 pub(super) fn skip_damage(
     directory: &Path,
     position: Option<&Position>,
@@ -40,7 +40,7 @@ pub(super) fn skip_damage(
     let newest = files.last().map(|(number, _)| *number).max(position.map(|it| it.segment))?;
     let bytes = match files.pop_if(|(number, _)| *number == newest) {
         Some((_, path)) if names::is_open(&path) => contents(&path)?,
-        // Its successor is missing.
+        // The newest file is sealed, so its successor is missing.
         Some(_) => return None,
         None => Vec::new(),
     };
@@ -65,14 +65,15 @@ pub(super) fn skip_damage(
     Some(Salvaged { last_key: rows.last_key().unwrap_or(position.last_key), rows, newest })
 }
 
-/// Reads the last segment, and skips damage before the position.
+/// Reads the last segment into `rows`, and skips damage before `position`. Returns `None` if the
+/// damage cannot be skipped.
 fn read_last(bytes: &[u8], position: &Position, is_final: bool, rows: &mut Rows) -> Option<()> {
     let (number, salt, synced) = (position.segment, position.salt, position.end as usize);
     let end = walk(bytes, salt, synced, &mut |record, follows_damage| {
         take(rows, number, record, follows_damage);
     });
     if end != synced {
-        // Damage that reaches the position may have taken later records with it.
+        // Damage that reaches the position may also have destroyed later records.
         let ends_before = bytes.get(synced.checked_sub(1)?) == END.first()
             || Record::decode(bytes, salt, synced).is_ok();
         if end > synced || !(is_final || ends_before) {
@@ -96,8 +97,8 @@ fn take(rows: &mut Rows, number: u64, record: &Record<'_>, follows_damage: bool)
     rows.apply(number, record);
 }
 
-/// Visits each run of valid records as an engine with the rows that the run has written, without
-/// those of the first family below `from`.
+/// Visits each run of consecutive valid records, as an in-memory engine with the rows that the run
+/// wrote. Entries with keys below `from` are left out.
 pub(in crate::engine) fn visit_runs(
     directory: &Path,
     (options, position): (Options, Option<&Position>),
@@ -127,7 +128,8 @@ pub(in crate::engine) fn visit_runs(
 /// The number of a segment, and the end of its last valid record.
 type SegmentEnd = Option<(u64, usize)>;
 
-/// Visits all valid records of some segments. Returns `None` if the file system refuses a read.
+/// Visits all valid records of `files`, and returns where the last one ends. Returns `None` if a
+/// file cannot be read.
 fn walk_files(
     files: &[(u64, PathBuf)],
     position: Option<&Position>,
@@ -167,7 +169,7 @@ fn walk(bytes: &[u8], salt: u32, limit: usize, visit: &mut dyn FnMut(&Record<'_>
     end
 }
 
-/// Reads a file. One with a bad sector counts as empty.
+/// Reads a file. A file with a bad sector (`EIO`) counts as empty; other errors give `None`.
 fn contents(path: &Path) -> Option<Vec<u8>> {
     match fs::read(path) {
         Err(why) if Errno::from_io_error(&why) == Some(Errno::IO) => Some(Vec::new()),

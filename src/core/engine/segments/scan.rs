@@ -12,8 +12,8 @@ use super::record::LARGE;
 use super::rows::Rows;
 use crate::engine::{Family, Visit};
 
-/// Visits rows in ascending order. It ends early if rows are replaced meanwhile. `restore` is
-/// called for a missing file, and may bring it back.
+/// Visits rows in ascending order, and ends early if entries are replaced meanwhile. `restore` is
+/// called if a segment file is missing, and may rewrite the file.
 pub(super) fn scan(
     (directory, all): (&Path, &RwLock<Rows>),
     family: Family,
@@ -34,7 +34,7 @@ pub(super) fn scan(
         let Some((first, last)) = span.first().zip(span.last()).filter(|_| is_same) else {
             return Ok(());
         };
-        // Under the lock, so that the file is not deleted before.
+        // Opened under the lock, so that the segment cannot be deleted first.
         let file = names::open(directory, first.segment);
         drop(rows);
         let file = match file {

@@ -41,7 +41,8 @@ pub(super) fn check(
     .map_err(|why| Flaw::Damaged(text(&why)))
 }
 
-/// Reads a segment past the page cache; `None` if the throttle has ended that.
+/// Reads a segment from the disk, bypassing the page cache. Returns `None` if the throttle stops
+/// it.
 fn contents(
     directory: &Path,
     number: u64,
