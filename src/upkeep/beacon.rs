@@ -1,8 +1,8 @@
-//! [`Beacon`]: the state that a process shows on its peer port, and what it learns from callers.
+//! [`Beacon`]: the repair state that a process announces on its peer port, and its recent callers.
 //!
-//! A process proves that it owns a peer URL with a secret, whose hash the receiver finds at that
-//! URL. So neither a stranger on a plaintext peer port nor a copy of a member's directory passes
-//! for the member. All secrets follow from one seed, which is never sent.
+//! A process proves that it owns a peer URL with a secret, whose hash the receiver fetches from
+//! that URL. So neither an outsider on a plaintext peer port nor a copy of a member's directory can
+//! impersonate the member. All secrets are derived from one seed, which is never sent.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,61 +18,63 @@ use crate::statefulset::StatefulSet;
 use crate::turns::State;
 use kat_core::replica::{Clock, Identity, Replica};
 
-/// How long the source of a store may send nothing: its disk may be slow.
+/// How long the member that sends a store may send nothing before a timeout. Its disk may be slow.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long a repair that does not advance keeps others waiting.
+/// How long a repair may make no progress before it loses its turn to other members' repairs.
 const TURN_FOR: Duration = Duration::from_secs(30);
-/// The purpose of the secret with which a member fetches a store.
+/// The purpose label of the secret that authenticates a member when it fetches a store.
 pub(crate) const STORE: &str = "store";
-/// The URLs of callers that a closed member remembers.
+/// How many peer URLs of recent callers a member remembers while it is closed for a repair.
 const CALLERS_MAX: usize = 8;
 
-/// The state behind the peer port of one process.
+/// The repair and scaling state of one process, which its peer port serves even while the member is
+/// closed.
 pub struct Beacon {
     pub(crate) clock: Arc<dyn Clock>,
     seed: String,
-    /// The state, and the time at which its repair has last advanced.
+    /// The repair state, and the time at which the repair last made progress.
     state: Mutex<(State, Duration)>,
     is_empty: AtomicBool,
-    /// The peer URLs of the members that have called the closed member last.
+    /// The peer URLs of the members that most recently called this member while it was closed.
     callers: Mutex<Vec<String>>,
-    /// One transfer of the store runs at a time; further ones are refused.
+    /// One permit: only one outgoing store transfer runs at a time, and further ones are refused.
     pub(crate) transfers: Arc<Semaphore>,
-    /// The leader works on one claim or one step towards its size at a time. Other claims wait,
-    /// each on its connection.
+    /// One permit: the leader handles one replacement request or scaling step at a time. Other
+    /// requests wait, each on its own connection.
     pub(crate) claims: Semaphore,
-    /// Set if the members follow the size of a StatefulSet.
+    /// Set if the membership follows the replica count of a StatefulSet.
     pub statefulset: OnceLock<Arc<StatefulSet>>,
-    /// Set when the watch for an old cluster begins, with the time.
+    /// The bootstrap facts and the start time. Set once the member watches for calls from an old
+    /// cluster.
     pub(crate) bootstrapped: OnceLock<(Bootstrapped, Duration)>,
-    /// The time of the last warning about an old cluster. It is held while a caller is checked;
-    /// other unknown callers wait, each on its connection.
+    /// The time of the last warning about an old cluster. The lock is held while a caller is
+    /// checked; other unknown callers wait, each on its own connection.
     pub(crate) warned: tokio::sync::Mutex<Option<Duration>>,
     pub(crate) old_cluster: watch::Sender<Option<OldCluster>>,
 }
 
-/// The cluster that counts this member as one of its own.
+/// An earlier cluster that still lists this member, although the member has bootstrapped a new one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OldCluster {
-    /// Its id.
+    /// The old cluster's ID.
     pub cluster: u64,
-    /// The id of this member there.
+    /// This member's ID in the old cluster.
     pub member: u64,
-    /// The peer URLs of its other members.
+    /// The peer URLs of the old cluster's other members.
     pub peer_urls: Vec<String>,
 }
 
-/// The facts about the bootstrap of a member that only its front end knows.
+/// Facts about a member's bootstrap that only the code which started the member knows.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bootstrapped {
-    /// Whether this start has created the member.
+    /// Whether this process created the member, instead of opening existing data.
     pub is_first_start: bool,
     /// Whether the operator has chosen a cluster token.
     pub has_token: bool,
 }
 
-/// Returns the form in which a process announces its secret.
+/// Returns the SHA-256 of a secret in hex, which is how a process announces the secret.
 pub fn hash_of_secret(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
@@ -95,12 +97,13 @@ impl Beacon {
         }
     }
 
-    /// Returns the secret for one purpose. Its receiver cannot use it for another purpose.
+    /// Derives this process's secret for one purpose. A receiver cannot use it for another purpose.
     pub fn secret(&self, purpose: &str) -> String {
         hash_of_secret(&format!("{} {purpose}", self.seed))
     }
 
-    /// Returns the announced state. A repair that does not advance loses its claim.
+    /// Returns the repair state to announce. A repair without recent progress announces `Damaged`,
+    /// and so loses its turn.
     pub fn state(&self) -> State {
         match *self.state.lock() {
             (state, since) if state == State::Serving || self.clock.now() - since < TURN_FOR => {
@@ -110,7 +113,7 @@ impl Beacon {
         }
     }
 
-    /// Announces a state. A closed member that waits again has not advanced.
+    /// Sets the repair state. A closed member's return to `Waiting` does not count as progress.
     pub(crate) fn set(&self, state: State) {
         let (last, since) = &mut *self.state.lock();
         if state != State::Waiting || !matches!(last, State::Waiting | State::Fetching) {
@@ -119,23 +122,23 @@ impl Beacon {
         *last = state;
     }
 
-    /// Tells whether a transfer stands still for longer than its source may be silent.
+    /// Returns whether an incoming store transfer has made no progress for twice `SILENCE_MAX`.
     pub fn is_stuck(&self) -> bool {
         let (state, since) = *self.state.lock();
         state == State::Fetching && 2 * SILENCE_MAX < self.clock.now() - since
     }
 
-    /// Returns the peer URLs of the members that have called the closed member.
+    /// Returns the peer URLs of the members that called this member while it was closed.
     pub fn callers(&self) -> Vec<String> {
         self.callers.lock().clone()
     }
 
-    /// Notes that a chunk of a store has arrived.
+    /// Records that a chunk of a store has arrived, which counts as progress of the repair.
     pub fn on_chunk(&self) {
         self.state.lock().1 = self.clock.now();
     }
 
-    /// Remembers the peer URLs of a member that calls the closed member.
+    /// Remembers the peer URLs of a member that calls this member while it is closed.
     pub fn on_caller(&self, urls: Vec<String>) {
         let mut callers = self.callers.lock();
         for url in urls.into_iter().filter(|url| !url.is_empty()).take(CALLERS_MAX) {
@@ -150,7 +153,7 @@ impl Beacon {
         self.is_empty.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the introduction of a closed member.
+    /// Returns how this process identifies itself to the leader while its member is not open.
     pub fn introduce(&self) -> Introduction {
         let number = u64::from_str_radix(&self.secret("claim")[..16], 16);
         let number = number.expect("the hash is hexadecimal");
@@ -158,7 +161,7 @@ impl Beacon {
         Introduction { number, is_empty: self.is_empty.load(Ordering::Relaxed), pod_urls }
     }
 
-    /// Returns the announcement of a closed member.
+    /// Returns the state that a member announces to its peers while it is closed for a repair.
     pub fn announce_closed(&self, Identity { cluster, member }: Identity) -> Announcement {
         Announcement {
             cluster: cluster.0,
@@ -169,7 +172,7 @@ impl Beacon {
         }
     }
 
-    /// Returns the announcement of a running member.
+    /// Returns the state that a running member announces to its peers.
     pub(crate) fn announce(&self, replica: &Replica) -> Announcement {
         let (reader, status) = (replica.reader(), replica.status());
         Announcement {

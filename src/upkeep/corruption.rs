@@ -1,9 +1,9 @@
 //! Compares the stores of all members, and raises the alarm `CORRUPT` if they differ.
 //!
-//! Members compare checksums (HashKV) at a revision. Checksums with the same compact revision
-//! must be equal. The raft leader compares periodically if the operator wants that: the whole
-//! store, or the checksums that compactions leave, which cost nothing to compute. A member may
-//! also compare its store with the others before it connects to them.
+//! Members compare checksums (HashKV) at a revision. Checksums with the same compact revision must
+//! be equal. If the operator enables it, the raft leader periodically compares the whole store, or
+//! the checksums that compactions have already computed. A member may also compare its store with
+//! the others at startup, before it connects to them.
 
 use std::time::Duration;
 
@@ -18,23 +18,23 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::ids::MemberId;
 
-/// How long other members have to compute a checksum.
+/// The timeout for another member to compute a HashKV checksum.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
-/// How much longer than this member others may take for a checksum when it starts: the cluster
-/// may need its vote.
+/// How much longer than this member the others may take for HashKV in the check at startup. It is
+/// short because the cluster may need this member's vote.
 const ANSWER_LATER_BY: Duration = Duration::from_secs(5);
 
-/// How often stores are compared; `None` is never.
+/// The intervals of the leader's periodic corruption checks. `None` disables a check.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Checks {
-    /// The whole store.
+    /// The interval between comparisons of the whole store's checksum.
     pub stores: Option<Duration>,
-    /// The checksums of compactions.
+    /// The interval between comparisons of the checksums that compactions have computed.
     pub compactions: Option<Duration>,
 }
 
-/// The checksum of another member; `None` if it has not answered.
+/// Another member's ID and its HashKV response, which is `None` if the member did not answer.
 type Answer = (MemberId, Option<pb::HashKvResponse>);
 
 /// Compares stores periodically while this member leads.
@@ -60,7 +60,7 @@ pub async fn run(host: &dyn Host, replica: &Replica, network: &dyn Network, chec
     tokio::join!(stores, compactions);
 }
 
-/// Waits for the end of a period at which this member leads.
+/// Sleeps for periods of `every`, until one ends while this member is the leader.
 async fn await_turn(host: &dyn Host, replica: &Replica, every: Duration, last: &mut Duration) {
     loop {
         host.clock().sleep(every.saturating_sub(host.clock().now() - *last)).await;
@@ -71,11 +71,11 @@ async fn await_turn(host: &dyn Host, replica: &Replica, every: Duration, last: &
     }
 }
 
-/// Compares the store of a member that has just started with the others. Members that do not
-/// answer are skipped, as in etcd: when all members start at the same time, none does.
+/// Compares the store of a member that has just started with the other members' stores. As in etcd,
+/// members that do not answer are skipped: none answers if all start at the same time.
 ///
 /// # Errors
-/// Another member has the same history, and other data.
+/// Another member has the same compact revision, but a different checksum.
 pub async fn check_at_start(
     host: &dyn Host,
     replica: &Replica,
@@ -100,7 +100,7 @@ pub async fn check_at_start(
     Ok(())
 }
 
-/// Tells whether another member has the same history, and other data.
+/// Returns whether another member has the same compact revision, but a different checksum.
 fn differs(own: &Hashed, answer: &pb::HashKvResponse) -> bool {
     own.compact_revision == answer.compact_revision && own.hash != answer.hash
 }
@@ -122,8 +122,8 @@ async fn compare_stores(
     Ok(())
 }
 
-/// The first member whose data cannot be right, judged by the raft leader's checksums from
-/// before and after it has asked the others.
+/// Returns the first member whose data must be wrong, judged by the raft leader's checksums from
+/// before and after it queried the others.
 fn suspect(
     leader: MemberId,
     before: &Hashed,
@@ -145,8 +145,8 @@ fn suspect(
     wrong.map(|(member, _)| *member)
 }
 
-/// Compares the checksums of compactions, the newest first, until one was compared with all
-/// members. `compared` is the newest revision for which that was done.
+/// Compares the checksums of compactions, newest first, until one is confirmed by all members or a
+/// mismatch is found. `compared` is the newest revision that all members have confirmed.
 async fn compare_compactions(replica: &Replica, network: &dyn Network, compared: &mut i64) {
     let mut hashes = replica.reader().compaction_hashes();
     hashes.retain(|hashed| hashed.revision > *compared);
@@ -178,7 +178,7 @@ enum Agreement {
     Equal,
     /// Some members have sent no checksum, and the others agree.
     Incomplete,
-    /// These members differ from the majority. Without a majority it is member 0, as in etcd.
+    /// The members that differ from the majority. Without a majority it is member 0, as in etcd.
     Corrupt(Vec<MemberId>),
 }
 
@@ -198,15 +198,14 @@ fn judge(leader: MemberId, hashed: &Hashed, answers: &[Answer]) -> Agreement {
     })
 }
 
-/// The checksum of the own store as it is now.
+/// Computes the HashKV of this member's store at its current revision.
 async fn hash(host: &dyn Host, replica: &Replica) -> Result<Hashed, String> {
     let reader = replica.reader().clone();
     let hashed = host.blocking(move || reader.hash_kv(0)).await;
     hashed.map_err(|why| why.text)?.map_err(|why| why.to_string())
 }
 
-/// Asks all other members for their checksums at a revision. This member need not be connected
-/// to them.
+/// Requests HashKV at a revision from all other members. Needs no raft connection to them.
 async fn ask(
     replica: &Replica,
     network: &dyn Network,
@@ -246,7 +245,7 @@ mod tests {
         Hashed { hash, compact_revision, revision }
     }
 
-    /// The checksum of a member that has the same revisions as [`hashed`].
+    /// Builds member `id`'s HashKV response, from the same arguments as [`hashed`].
     fn answer(id: u64, hash: u32, compact_revision: i64, revision: i64) -> Answer {
         let header = Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });
         let hash_revision = revision;

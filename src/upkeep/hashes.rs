@@ -9,7 +9,7 @@ use crate::network::Network;
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::{HashKvResponse, Member};
 
-/// The pause before a member is asked again: it may lag, or still compact.
+/// The delay before a HashKV request is retried: the member may lag, or still be compacting.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The HashKV of a member, or the reason why it has sent none.
@@ -21,7 +21,7 @@ pub fn others(replica: &Replica) -> Vec<Member> {
     replica.reader().members().into_iter().filter(|member| member.id != own).collect()
 }
 
-/// Asks a member for its HashKV at a revision, until `accept` makes a result of an answer.
+/// Requests a member's HashKV at a revision, and retries until `accept` returns `Some`.
 pub async fn ask<T>(
     network: &dyn Network,
     replica: &Replica,
@@ -38,7 +38,7 @@ pub async fn ask<T>(
     }
 }
 
-/// Returns the hash that more than half of so many voters have.
+/// Returns the hash that more than half of all `voters` have, if there is one.
 pub fn majority<H: Copy + Eq>(votes: impl IntoIterator<Item = H>, voters: usize) -> Option<H> {
     let votes: Vec<_> = votes.into_iter().collect();
     votes.iter().copied().find(|hash| voters / 2 < votes.iter().filter(|it| *it == hash).count())

@@ -16,33 +16,34 @@ use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed};
 use kat_core::store::Mark;
 use kat_proto::report::Report;
 
-/// The name, the help and the value of a metric.
+/// The name, help text and value of a Prometheus gauge.
 pub type Gauge = (&'static str, &'static str, i64);
 
-/// A directory of a member, or a side file. Earlier releases ignore the side files.
+/// A directory of a member, or a side file: a small JSON file of upkeep state, which earlier
+/// releases ignore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// The directory with the raft log and the stores.
     Member,
-    /// The raft log.
+    /// The directory of the raft log.
     Log,
-    /// The first store. The paths of later generations begin with its path.
+    /// The directory of the store's first generation. Later generations add a suffix to its path.
     Store,
-    /// The member list, for a member without its store.
+    /// A file with a copy of the member list, for use when the store is unavailable.
     Peers,
-    /// The latest repairs. This file outlives a replaced member.
+    /// The file that records the latest repairs. It outlives a replaced member.
     Repairs,
-    /// Damage that the next start must repair, even if the member would open.
+    /// The file that records damage which the next startup must repair, even if the member opens.
     Pending,
-    /// The outcome of the last scrub.
+    /// The file with the outcome of the last scrub.
     Scrub,
-    /// The old cluster that has called this member.
+    /// The file that records a call from a cluster to which this member belonged earlier.
     OldCluster,
-    /// Exists if the operator has confirmed a new cluster with `--force-new-cluster`.
+    /// A file that exists if the operator has confirmed a new cluster with `--force-new-cluster`.
     Forced,
-    /// The ids of a pod's member that its cluster has removed.
+    /// The file with the cluster and member IDs of a pod's member that its cluster has removed.
     Removed,
-    /// The directory with the files of such a member, after its pod has returned.
+    /// The directory to which a removed member's files are moved when its pod returns.
     Former,
 }
 
@@ -51,63 +52,67 @@ pub enum Place {
 pub enum Files {
     /// One generation of the store.
     Store(u64),
-    /// All generations.
+    /// All generations of the store.
     Stores,
     /// The raft log and all stores.
     Member,
 }
 
-/// The machine of a member. A method that is not `async` may block.
+/// The disk, clock and process of a member, as upkeep uses them. A method that is not `async` may
+/// block.
 #[async_trait]
 pub trait Host: Send + Sync {
     /// Returns the clock.
     fn clock(&self) -> &dyn Clock;
     /// Tells whether the member will be started again after it has closed.
     fn can_restart(&self) -> bool;
-    /// Runs work where it may block.
+    /// Runs work on a thread that may block. A panic of the work is returned as an error.
     async fn run(&self, work: Box<dyn FnOnce() + Send>) -> Result<(), Panic>;
-    /// Runs [`Replica::scrub`] at a pace that clients do not notice, and counts its bytes.
+    /// Runs [`Replica::scrub`] at a rate that clients do not notice. `done` counts the bytes read.
     async fn scrub(&self, replica: Replica, mark: Option<Mark>, done: Arc<AtomicU64>) -> Scrubbed;
 
-    /// Returns the path of a place.
+    /// Returns the path of a member's directory or side file.
     fn path(&self, place: Place) -> PathBuf;
-    /// Tells whether a place exists.
+    /// Returns whether a member's directory or side file exists.
     fn exists(&self, place: Place) -> bool;
     /// Reads a side file.
     fn load(&self, file: Place) -> io::Result<Vec<u8>>;
-    /// Replaces a side file atomically or removes it, and waits for the disk.
+    /// Atomically replaces a side file, or removes it if `content` is `None`, and fsyncs.
     fn save(&self, file: Place, content: Option<&[u8]>) -> Result<(), Report>;
 
-    /// Checks that the data directory is that of the start, and that no member has appeared in it.
+    /// Checks that the data directory was not replaced since startup, and that no member's files
+    /// have appeared in it.
     fn check_unchanged(&self) -> Result<(), Report>;
-    /// Checks that the disk takes a write, and that these files can be moved.
+    /// Checks that the disk accepts a write, and that `files` can be moved.
     fn check_writable(&self, files: Files) -> Result<(), Report>;
-    /// Checks that a store of this size fits, if kept files and the `spare` ones are deleted.
+    /// Checks that a store of `bytes` would fit after deleting the `spare` files, and the files
+    /// that were kept for the operator.
     fn check_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report>;
-    /// Deletes as many of those files as the store needs.
+    /// Frees space for a store of `bytes`, by deleting kept and `spare` files as far as needed.
     fn make_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report>;
 
-    /// Opens the engines of the closed member, and changes no file.
+    /// Opens the engines of the closed member read-only.
     fn inspect(&self) -> Result<Engines, Report>;
-    /// Moves files aside for the repair that began at a time, and returns their new directory.
-    /// Without room it deletes them. It may be repeated after a crash.
+    /// Moves damaged files aside for the repair that started at Unix time `began`, and returns
+    /// their new directory. Deletes them if the disk lacks space. Safe to repeat after a crash.
     fn set_aside(&self, files: Files, began: i64) -> Result<Option<PathBuf>, Report>;
-    /// Moves the files of a cluster that began by accident aside. They are never deleted.
+    /// Moves aside the files of a cluster that was bootstrapped by accident. They are never
+    /// deleted.
     fn keep_new_cluster(&self) -> Result<(), Report>;
-    /// Moves the directory of a removed member into [`Place::Former`], atomically and with its side
-    /// files. It replaces the one that is there.
+    /// Atomically moves a removed member's directory and side files into [`Place::Former`], and
+    /// replaces any earlier contents.
     fn keep_removed_member(&self) -> Result<(), Report>;
     /// Creates a learner with an empty log, atomically.
     fn create(&self, identity: Identity) -> Result<(), Report>;
 }
 
 impl dyn Host + '_ {
-    /// Returns the time of day.
+    /// Returns the wall-clock time.
     pub(crate) fn time(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH.checked_add(self.clock().time()).unwrap_or(Timestamp::MAX)
     }
 
-    /// Does the same as [`Host::run`] for work with a result.
+    /// Runs blocking work like [`Host::run`], and returns its result.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -127,7 +132,7 @@ impl dyn Host + '_ {
         value.ok()
     }
 
-    /// Replaces a side file.
+    /// Replaces a side file with `value` as JSON.
     pub(crate) fn write(&self, file: Place, value: &impl Serialize) -> Result<(), Report> {
         let text = serde_json::to_string_pretty(value).expect("numbers and text are JSON") + "\n";
         self.save(file, Some(text.as_bytes()))

@@ -10,10 +10,10 @@
 //!   host · network · beacon · messages    the world; `statefulset` for Kubernetes
 //! ```
 //!
-//! The procedures are `async`, but use no runtime, clock, file or socket. They get their own
-//! machine as a [`Host`], and the other members as a [`Network`]. `server` and `wire` implement
-//! the two with tokio. The simulator implements them in memory, and crashes a procedure at any
-//! `await`. So nothing here spawns a task, and every `select!` is `biased`.
+//! The procedures are `async`, but use no runtime, clock, file or socket. They reach their own
+//! machine through a [`Host`], and the other members through a [`Network`]. `server` and `wire`
+//! implement both traits with tokio. The simulator implements them in memory, and crashes a
+//! procedure at any `await`. So nothing here spawns a task, and every `select!` is `biased`.
 //!
 //! There are two traits because the transport answers other members without knowing the data
 //! directory. Timers use the replica's clock, so they also expire in simulated time.
@@ -21,7 +21,7 @@
 //! Only tests with real processes cover RocksDB's files, mounts, the refusal of a copied data
 //! directory, a forked history, the bootstrap of an empty drop-in member, and earlier releases.
 //!
-//! This crate is a part of `kat`, and promises nothing by itself.
+//! This crate is internal to `kat`, and has no stable interface.
 //!
 //! # Steps that cannot be undone
 //!
@@ -30,16 +30,17 @@
 //!
 //! - **A running member closes for a repair.** The other voters are a quorum with a leader, and a
 //!   member with an intact store reaches this member. The member is below the daily limit of
-//!   repairs. Its disk takes a write and has room, and its process can restart.
-//! - **The leader removes a member that has lost its raft log.** The claimant answers at the
-//!   recorded peer URL, and no process answers as the old member. The other voters are a quorum,
-//!   and the leader's store is not suspect. The claimant's disk takes a write and has room, and its
-//!   files have not come back. The successor is already in the member list.
-//! - **The leader removes a pod's member for the size.** Kubernetes' API has just returned a size
-//!   above 0 that excludes the pod. If the member votes, the remaining voters are a healthy quorum,
-//!   both after this removal and after the last one.
+//!   repairs. Its disk is writable and has space, and its process can restart.
+//! - **The leader removes a member that has lost its raft log.** The claimant (the process that
+//!   requests the replacement) answers at the recorded peer URL, and no process answers as the old
+//!   member. The other voters are a quorum, and the leader's store is not suspect. The claimant's
+//!   disk is writable and has space, and its files have not come back. The successor is already in
+//!   the member list.
+//! - **The leader removes a pod's member in a scale-down.** Kubernetes' API has just returned a
+//!   replica count above 0 that excludes the pod. If the member votes, the remaining voters are a
+//!   healthy quorum, both after this removal and after the last one.
 //! - **A pod sets the files of its member aside.** A raft leader has confirmed the removal of the
-//!   member, the cluster serves, and the size includes the pod.
+//!   member, the cluster serves, and the replica count includes the pod.
 //! - **A node removes a joining learner.** The learner has never started, and has received nothing
 //!   for 10 minutes.
 //! - **A repair replaces a store.** A majority confirms the cluster and its history, and no damage

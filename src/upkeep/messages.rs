@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 use crate::turns::State;
 use kat_proto::ids::ClusterId;
 
-/// A request to the process at a peer URL.
+/// An upkeep request to the process at a peer URL.
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// For its [`Announcement`].
+    /// Requests the member's repair state, an [`Announcement`].
     State,
-    /// For its [`Introduction`], which only a closed member has.
+    /// Requests the process's [`Introduction`], which only a closed member has.
     Claimant,
-    /// For a replacement in this cluster. The response is a [`Reply`].
+    /// Requests a replacement of the sender's member in this cluster. The response is a [`Reply`].
     Claim(ClusterId, Asked),
 }
 
-/// The state of a member, for the repairs of the others.
+/// A member's IDs, repair state and progress, which its peers read to coordinate repairs.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Announcement {
@@ -29,71 +29,73 @@ pub struct Announcement {
     pub(crate) applied: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) store_bytes: u64,
-    /// The members to which a pod of a StatefulSet is connected.
+    /// The IDs of the members to which this member is connected. Only sent by a StatefulSet's pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) links: Option<Vec<u64>>,
 }
 
-/// The request for the store of another member.
+/// The request with which a damaged member fetches the store of another member.
 #[derive(Serialize, Deserialize)]
 pub struct Fetch {
-    /// The id of the caller.
+    /// The member ID of the caller.
     pub member: u64,
     pub(crate) secret: String,
 }
 
-/// A process without a raft log.
+/// The self-description of a process without a raft log. The leader fetches it from the peer URL to
+/// verify a replacement request.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Introduction {
-    /// Distinguishes it from any other process.
+    /// A random number that distinguishes this process from any other.
     pub(crate) number: u64,
     pub(crate) is_empty: bool,
-    /// The peer URLs of a pod of a StatefulSet.
+    /// The process's peer URLs, if it is a pod of a StatefulSet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pod_urls: Vec<String>,
 }
 
-/// The request to be replaced.
+/// The wire form of a claim: the request for a new member ID from a process without a raft log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Asked {
     pub(crate) name: String,
-    /// The peer URLs of a claimant that does not know its id.
+    /// The peer URLs of the sender, if it does not know its old member ID.
     pub peer_urls: Vec<String>,
     pub(crate) old: Option<u64>,
     pub(crate) number: u64,
 }
 
-/// The response to [`Asked`].
+/// The response to a replacement request ([`Asked`]).
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Reply {
     /// The decision of the raft leader.
     Leader(Decision),
-    /// The decision by a follower's list, which may be outdated, and the peer URL of its leader.
+    /// A follower's decision, based on a member list that may be outdated, and its leader's peer
+    /// URL.
     Follower(Decision, Option<String>),
 }
 
-/// The answer to a claim.
+/// The decision on a member's request to be replaced. The strings give the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Decision {
-    /// The old member is removed. The claimant begins as a learner with these ids.
+    /// The old member is removed. The requesting process starts as a learner with these IDs.
     Admitted {
         /// The id of the cluster.
         cluster: u64,
         /// The id of the learner.
         member: u64,
     },
-    /// The raft leader may agree later.
+    /// The request is not granted now, but the raft leader may grant it later.
     Wait(String),
     /// No raft leader with a quorum answers.
     NoMajority(String),
-    /// The operator has to act.
+    /// The request is denied, and the operator has to act.
     Denied(String),
     /// The member was removed, and has no successor that it could become.
     Removed,
-    /// The member was replaced too often.
+    /// The member has reached the daily limit of replacements.
     Limit(String),
 }

@@ -15,48 +15,51 @@ use kat_core::replica::{Clock, Engines, History, Unusable};
 use kat_proto::etcdserverpb::{HashKvResponse, Member};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
-/// The process that serves a peer URL.
+/// The identity and cluster view of the process that answers at a peer URL.
 #[derive(Clone, Debug)]
 pub struct Responder {
-    /// Its cluster.
+    /// The process's cluster ID.
     pub cluster: ClusterId,
-    /// Its member; stock etcd does not say it.
+    /// The process's member ID. Stock etcd does not report it.
     pub member: Option<MemberId>,
-    /// Its applied index, or 0.
+    /// The process's applied index, or 0 if unknown.
     pub applied: LogIndex,
-    /// Its release of kat.
+    /// The process's kat release, if it reports one.
     pub release: Option<String>,
-    /// The beginning of its cluster, if it names one.
+    /// The origin of the process's cluster, if it reports one.
     pub history: Option<History>,
-    /// Its member list; empty if it is a new learner, or refuses the caller.
+    /// The process's member list. Empty if it is a new learner, or refuses the caller.
     pub members: Vec<Member>,
 }
 
-/// The reason for which a member has given no answer.
+/// The reason why a member has not answered a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Unanswered {
-    /// It runs stock etcd, or a release of kat without this query.
+    /// The member runs stock etcd, or a release of kat without this query.
     #[error("it runs etcd or an earlier release of kat")]
     Unsupported,
-    /// It is down, or the query has failed there.
+    /// The member is down, or the query has failed there.
     #[error("{0}")]
     Failed(String),
 }
 
-/// The peer port of a process, and its connections. Only [`Network::ask`] needs an open member.
+/// A process's access to the other members' peer ports. Only [`Network::ask`] needs this process's
+/// member to be open.
 #[async_trait]
 pub trait Network: Send + Sync {
-    /// Returns the state that this process shows on its peer port.
+    /// Returns the state that this process announces on its peer port.
     fn beacon(&self) -> &Beacon;
     /// Tells whether raft has a connection to a member.
     fn is_connected(&self, member: MemberId) -> bool;
-    /// Returns the process at a peer URL. The error is `ResourceBusy` if its member is not open.
+    /// Identifies the process at a peer URL. The error is `ResourceBusy` if its member is not open.
     async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder>;
-    /// Tells whether the process at a peer URL runs kat, and has finished any migration.
+    /// Returns whether the process at a peer URL runs kat and has finished any migration, or `None`
+    /// if that is unknown.
     async fn is_migrated(&self, url: &str) -> Option<bool>;
-    /// Sends a request to a peer URL, and returns the response; `None` if it has no such route.
+    /// Sends a request to a peer URL. Returns the response body, or `None` if the peer lacks the
+    /// route.
     async fn send(&self, url: &str, call: Call, limit: Duration) -> io::Result<Option<Vec<u8>>>;
-    /// Sends a query to a member, which first confirms the caller at the caller's peer URL.
+    /// Sends a query to a member, which first verifies the caller at the caller's peer URL.
     async fn ask(
         &self,
         to: MemberId,
@@ -85,7 +88,7 @@ impl dyn Network + '_ {
         &*self.beacon().clock
     }
 
-    /// Does the same as [`Network::send`], and parses the response.
+    /// Sends a request like [`Network::send`], and parses the JSON response.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         url: &str,

@@ -4,22 +4,22 @@
 //! members still call it. The same holds for two empty members of three while the third is down.
 //! A call counts only if all of this holds:
 //!
-//! - The cluster here began without data, and has its initial members. So one that was restored,
-//!   or from which `--force-new-cluster` has removed members, is never stopped.
-//! - The caller has never served here, and does not share the history of this cluster.
-//! - The caller passes the TLS of the peer port, and answers at its own peer URL with a member list
-//!   that has this member: at one of its peer URLs, and under its name or its id.
+//! - This member's cluster began without data, and still has its initial members. So a cluster that
+//!   was restored, or from which `--force-new-cluster` has removed members, is never stopped.
+//! - The caller has never served in this cluster, and does not share its history.
+//! - The caller passes the peer port's TLS checks, and answers at its own peer URL with a member
+//!   list that has this member: at one of its peer URLs, and under its name or its id.
 //!
 //! Such a call is logged. It stops the member only with evidence that the bootstrap was an
 //! accident: a forgotten host of an earlier cluster calls in the same way.
 //!
 //! The member stops in two cases:
 //!
-//! - Both clusters have the same token and initial members. If the new cluster has taken no write,
+//! - Both clusters have the same token and initial members. If the new cluster has had no write,
 //!   one caller is enough. In the first 10 minutes of its first run, it also stops after writes, if
 //!   a majority of the old voters answers.
-//! - The member names only itself, and has no new token. It stops under the same conditions, but
-//!   always needs the answer of that majority.
+//! - The member's flags name only itself, and have no new token. It stops under the same
+//!   conditions, but always needs the answer of that majority.
 
 use std::time::Duration;
 
@@ -34,37 +34,37 @@ use kat_core::replica::{History, Replica};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 
-/// How long a caller may take to list its members, and how many of its URLs are tried.
+/// The timeout for a caller to list its members. `URLS_MAX` is how many of its URLs are tried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const URLS_MAX: usize = 4;
-/// How many voters of its cluster are asked.
+/// The most voters of the caller's cluster that are queried.
 const VOTERS_MAX: usize = 16;
-/// The time after which a cluster with data is established, unless a restart comes first.
+/// The age at which a new cluster with data counts as established, unless it restarts earlier.
 const YOUNG_FOR: Duration = Duration::from_secs(600);
 const WARN_EVERY: Duration = Duration::from_secs(60);
-/// How long the first start of a lone member listens for calls before it serves clients. Members
-/// call every 100 ms.
+/// How long a single member waits for calls from an old cluster at its first start, before it
+/// serves clients. Members call every 100 ms.
 const LISTEN_FOR: Duration = Duration::from_millis(150);
 
-/// The sender of a request, as its headers describe it.
+/// The member that sent a peer request, as the request's headers describe it.
 pub struct Sender {
-    /// Its id.
+    /// The sender's member ID.
     pub id: MemberId,
-    /// Its peer URLs.
+    /// The sender's peer URLs.
     pub urls: Vec<String>,
-    /// The id of its cluster.
+    /// The sender's cluster ID.
     pub cluster: Option<ClusterId>,
-    /// The beginning of its cluster.
+    /// The origin of the sender's cluster.
     pub history: Option<History>,
 }
 
-/// The facts that decide between a new cluster and an old one.
+/// The facts that decide whether a newly bootstrapped member stops when its old cluster calls.
 #[derive(Clone, Copy, Debug, Default)]
 struct Evidence {
-    /// Both have one id, and so the same token and the same initial members.
+    /// Both clusters have the same ID, and so the same token and the same initial members.
     has_same_flags: bool,
-    /// The member is alone, and has no token of its own. An upgrade by kubeadm leaves such flags on
-    /// every member, so they show no intent.
+    /// The member's flags name only itself and no new token. A kubeadm upgrade leaves such flags on
+    /// every member, so they do not show that a new cluster was intended.
     has_bare_flags: bool,
     /// No client has written to the new cluster.
     is_unused: bool,
@@ -73,7 +73,7 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Tells whether the member stops, by whether a majority of the old voters answers.
+    /// Returns whether the member must stop, given whether a majority of the old voters answers.
     fn stops(self, has_old_majority: bool) -> bool {
         let Evidence { has_same_flags, has_bare_flags, is_unused, is_young } = self;
         match has_old_majority {
@@ -92,26 +92,26 @@ pub(crate) fn is_new_cluster(replica: &Replica) -> bool {
         && reader.removed_members().is_empty()
 }
 
-/// Gives an old cluster the time to call a member at its first start, which has served its peers
-/// for so long. Tells whether one has called: then the member must serve no client.
+/// Waits briefly for a call from an old cluster at a member's first start. `served` is how long the
+/// peer port has been up. Returns whether one has called: the member must then serve no client.
 pub async fn is_called(network: &dyn Network, replica: &Replica, served: Duration) -> bool {
     if replica.reader().members().len() == 1 {
         network.clock().sleep(LISTEN_FOR.saturating_sub(served)).await;
     }
-    // A call that has arrived is still being checked.
+    // Wait until a call that has already arrived is checked.
     drop(network.clock().timeout(ANSWER_WITHIN, network.beacon().warned.lock()).await);
     network.beacon().old_cluster.borrow().is_some()
 }
 
-/// Returns when the old cluster of this member has called.
+/// Waits until this member's old cluster has called, and returns that cluster.
 pub(crate) async fn called(network: &dyn Network) -> OldCluster {
     let mut found = network.beacon().old_cluster.subscribe();
     let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
     found.expect("the beacon has the sender")
 }
 
-/// Tells whether a request comes from the old cluster. Then this member must no longer answer under
-/// its ids: the sender would count it as a voter with another history.
+/// Returns whether a request comes from this member's old cluster. If so, the member must stop
+/// answering under its IDs: the sender would count it as a voter, although its history differs.
 pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) -> bool {
     let (beacon, Sender { id, urls, cluster, history }) = (network.beacon(), sender);
     let Some(&(start, since)) = beacon.bootstrapped.get() else { return false };
@@ -176,7 +176,7 @@ async fn has_majority(
     true
 }
 
-/// Returns the cluster of a caller and its members, if it lists this member.
+/// Queries a caller at its peer URL. Returns its cluster and member list, if that has this member.
 async fn ask_caller(
     network: &dyn Network,
     replica: &Replica,
@@ -195,9 +195,9 @@ async fn ask_caller(
 
 fn weigh(replica: &Replica, old: &OldCluster, start: Bootstrapped, age: Duration) -> Evidence {
     let (own, status, reader) = (replica.identity(), replica.status(), replica.reader());
-    // After a restart, the log may have writes that the store lacks.
+    // After a restart, the log may have writes that the store has not yet applied.
     let knows_all = start.is_first_start || status.last <= status.applied;
-    // The id of an initial member follows from the token.
+    // The ID of an initial member is derived from the cluster token.
     let has_new_token = start.has_token && old.member != own.member.0;
     Evidence {
         has_same_flags: old.cluster == own.cluster.0,
@@ -207,7 +207,7 @@ fn weigh(replica: &Replica, old: &OldCluster, start: Bootstrapped, age: Duration
     }
 }
 
-/// Tells whether a cluster did not begin together with this member.
+/// Returns whether a cluster has a different origin than this member's cluster.
 fn is_foreign(replica: &Replica, cluster: Option<ClusterId>, history: Option<History>) -> bool {
     let both = replica.history().zip(history);
     // Only a lone member knows without a comparison that its cluster has no other member.
@@ -217,15 +217,15 @@ fn is_foreign(replica: &Replica, cluster: Option<ClusterId>, history: Option<His
         || both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0) && is_alone()
 }
 
-/// Returns the id under which another cluster lists a member that has served there, or that is
-/// replacing one.
+/// Returns this member's ID in another cluster's member list, if it has served there, or is a
+/// learner that replaces such a member.
 fn listed(own: &Member, theirs: &[Member]) -> Option<u64> {
     let is_own = |member: &&Member| {
         member.peer_ur_ls.iter().any(|url| own.peer_ur_ls.contains(url))
             && (member.name == own.name || member.id == own.id)
             && (!member.client_ur_ls.is_empty() || member.is_learner)
     };
-    // The voter comes before its successor.
+    // Prefer the voter to the learner that is replacing it.
     theirs.iter().filter(is_own).min_by_key(|member| member.is_learner).map(|member| member.id)
 }
 

@@ -1,10 +1,10 @@
-//! The request with which a member that has lost its raft log has itself replaced.
+//! Both sides of a claim: the request for a new ID from a member that has lost its raft log.
 //!
-//! The raft leader decides (`succession.rs`), and other members name the leader. A new pod of a
-//! StatefulSet joins with the same request (`sizing.rs`).
-//! The claimant passes the checks of a peer: the TLS of the peer port, and the cluster's id. It
-//! also has to answer at the member's peer URL, so a process elsewhere with a copy of the flags or
-//! of the directory removes no member. Users and roles do not apply, as for raft messages.
+//! The raft leader decides (`succession.rs`), and the other members redirect to the leader. A new
+//! pod of a StatefulSet joins with the same request (`sizing.rs`). The claimant must pass the
+//! checks for a peer: the peer port's TLS, and the cluster's id. It also has to answer at the
+//! member's peer URL, so a process elsewhere with a copy of the flags or of the directory cannot
+//! remove a member. Users and roles do not apply, as for raft messages.
 
 use std::io::ErrorKind::ResourceBusy;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
-/// How long the process at a peer URL may take to answer. A silent one counts as gone.
+/// The timeout for the process at a peer URL to answer. A silent process counts as gone.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// How long the leader works on a claim. The claimant waits a little longer, and claims again.
+/// The leader's timeout for one replacement request. The sender waits a little longer, and retries.
 const DECIDE_WITHIN: Duration = Duration::from_secs(10);
 
-/// The time for a follower to apply what the leader has.
+/// The time that a healthy follower is given to apply the entries that the leader has applied.
 pub(crate) const LAG: Duration = Duration::from_millis(250);
 
 const NO_LEADER: &str = "the other members have no raft leader";
@@ -52,13 +52,14 @@ pub async fn is_empty_at(network: &dyn Network, urls: &[String]) -> bool {
     claimants_at(network, urls).await.iter().any(|it| it.is_empty)
 }
 
-/// Tells whether a pod has an empty data directory; `None` unless it waits at its peer URL. An
-/// outdated DNS record can lead to another pod.
+/// Returns whether the pod at these peer URLs has an empty data directory, or `None` unless that
+/// pod is waiting there. An outdated DNS record can lead to another pod.
 pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Option<bool> {
     claimants_at(network, urls).await.iter().find(|it| it.pod_urls == urls).map(|it| it.is_empty)
 }
 
-/// Returns the reason for which the leader among these members would never replace this one.
+/// Checks that the leader, among `others`, could replace this member. The error is the reason why
+/// it never would.
 pub(crate) fn check_replaceable(
     network: &dyn Network,
     replica: &Replica,
@@ -78,8 +79,8 @@ async fn claimants_at(network: &dyn Network, urls: &[String]) -> Vec<Introductio
     join_all(asked).await.into_iter().flatten().flatten().collect()
 }
 
-/// Puts a claim to the members at these URLs, once. Without a cluster, any cluster that has the
-/// member counts.
+/// Sends a replacement request once to the members at `urls`, and returns the leader's decision if
+/// there is one. If `cluster` is `None`, any cluster that has the member is accepted.
 pub(crate) async fn claim(
     network: &dyn Network,
     claim: &Claim,
@@ -97,7 +98,8 @@ pub(crate) async fn claim(
     while let Some(reply) = replies.next().await {
         match reply {
             Ok(Some(Reply::Leader(decision))) => return decision,
-            // The list of a follower that denies may be outdated.
+            // A follower's denial may rest on an outdated member list, so `NoMajority` overrides
+            // it.
             Ok(Some(Reply::Follower(open @ Decision::NoMajority(_), _))) => {
                 of_follower = Some(open);
             }
@@ -115,7 +117,8 @@ pub(crate) async fn claim(
     })
 }
 
-/// Asks a member, and then the leader that it names. `None` if the member has no such route.
+/// Sends a replacement request to a member, and then to the leader that it names. Returns `None` if
+/// the member lacks the route.
 async fn claim_through(
     network: &dyn Network,
     url: &str,
@@ -140,7 +143,7 @@ async fn claim_through(
     })
 }
 
-/// Answers a claim from this cluster. `leader` is the peer URL of the raft leader.
+/// Answers a replacement request for this cluster. `leader` is the peer URL of the raft leader.
 pub async fn answer(
     network: &dyn Network,
     replica: &Replica,
@@ -161,14 +164,14 @@ pub async fn answer(
     let decision = match view(network, replica, &[], &[], |it| find(&claim, it).map(drop)) {
         // A leader would add an unknown pod.
         Err(Denial::Unknown) if network.beacon().statefulset.get().is_some() => no_leader,
-        // A new learner has no list yet.
+        // A new learner has no member list yet.
         Err(denial) if leader.is_none() && !replica.reader().members().is_empty() => denial.into(),
         _ => no_leader,
     };
     Reply::Follower(decision, leader)
 }
 
-/// Takes the steps of a replacement as the raft leader, and returns the new id.
+/// Runs the steps of a replacement as the raft leader, and returns the new member ID.
 async fn judge(
     network: &dyn Network,
     replica: &Replica,
@@ -201,7 +204,7 @@ async fn judge(
         let found = old.peer_ur_ls.iter().map(|url| network.identify(url, ANSWER_WITHIN));
         answering.extend(join_all(found).await.into_iter().filter_map(|found| match found {
             Ok(responder) => responder.member.filter(|_| responder.cluster == cluster),
-            // A member that starts, or repairs its store, does not name itself.
+            // A member that is starting, or repairing its store, does not report its ID.
             Err(why) => (why.kind() == ResourceBusy && !is_listed_url).then_some(old_id),
         }));
         let step = view(network, replica, &answering, &matched, |cluster| decide(&claim, cluster))?;
@@ -227,8 +230,8 @@ async fn judge(
     }
 }
 
-/// Decides on the claim of a pod that has never been a member, or whose member was removed.
-/// Returns `None` for any other claim.
+/// Decides on the join request of a pod that has never been a member, or whose member was removed.
+/// Returns `None` for any other request.
 async fn admit_pod(
     network: &dyn Network,
     replica: &Replica,
@@ -261,8 +264,8 @@ async fn change_members(
     changed.map(drop).map_err(|why| Decision::Wait(format!("the members were not changed: {why}")))
 }
 
-/// Checks the stores of the cluster, because the member `needy` needs a copy. A leader that must
-/// not send its store hands over to an intact voter.
+/// Checks that the cluster can send a store to the member `needy` now. A leader that must not send
+/// its own store transfers leadership to an intact voter.
 pub async fn check_stores(
     network: &dyn Network,
     replica: &Replica,
@@ -281,7 +284,7 @@ pub async fn check_stores(
     if let Err(Denial::Suspect(Some(intact))) = checked
             && has_finding
             && replica.status().is_leader
-            // A transfer to a member that lags would only hold up the writes.
+            // A leadership transfer to a member that lags would only delay writes.
             && peers.iter().any(|peer| peer.id == intact && applied <= peer.applied)
     {
         replica.transfer_leader(intact);

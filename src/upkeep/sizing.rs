@@ -1,11 +1,12 @@
-//! The raft leader's decisions that make the members follow the size of their StatefulSet.
+//! The raft leader's decisions that make the membership follow the size of its StatefulSet.
 //!
-//! The member list and the size are all the state, so any leader continues after a crash.
+//! The size is the replica count. The member list and the size are the only state, so any leader
+//! can continue after a crash.
 //!
 //! - A pod joins as a learner, and votes only when it has caught up.
 //! - A voter is removed only if the voters that remain are a healthy quorum, after that removal and
 //!   after the last one.
-//! - A member that is no pod is never changed.
+//! - A member that is not a pod is never changed.
 
 use crate::statefulset::{StatefulSet, Wait};
 use crate::succession::{Cluster, Step};
@@ -17,32 +18,33 @@ use kat_proto::kat::log::MemberAdd;
 /// The cluster as its raft leader sees it after a linearizable read.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    /// The StatefulSet.
+    /// The StatefulSet whose pods are the members.
     pub set: &'a StatefulSet,
-    /// Its size.
+    /// The StatefulSet's replica count.
     pub size: usize,
-    /// The members.
+    /// The current member list.
     pub members: &'a [Member],
     /// The raft leader.
     pub leader: MemberId,
-    /// The members that follow it, have its entries, and know of no damage.
+    /// The members that follow the leader, have its entries, and know of no damage.
     pub healthy: &'a [MemberId],
     /// Whether a migration from etcd is unfinished. Learners then promote themselves.
     pub is_compatible: bool,
 }
 
-/// The next step towards the size.
+/// The next membership change that brings the cluster towards the StatefulSet's replica count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// These learners get a vote, one directly after the other.
+    /// Promote these learners, one directly after the other.
     Promote(Vec<MemberId>),
-    /// This member is removed.
+    /// Remove this member.
     Remove(MemberId),
-    /// The leader is above the size, and this voter is to lead.
+    /// Transfer leadership to this voter, because the replica count excludes the leader's pod.
     HandOver(MemberId),
 }
 
-/// Decides on the claim of a pod without data; `None` if its member has to be replaced.
+/// Decides on the join request of a pod without data. Returns `None` if the pod has a member that
+/// must be replaced instead.
 pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Step> {
     let mut listed = cluster.members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) == Some(pod));
     if let Some(member) = listed.next() {
@@ -63,22 +65,22 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
 }
 
 impl View<'_> {
-    /// Tells whether a step may be due. It needs no knowledge of the healthy members.
+    /// Returns whether a promotion or a removal may be due. Does not read `healthy`.
     pub fn has_work(&self) -> bool {
         self.members.iter().any(|member| self.is_surplus(member) || self.is_to_vote(member))
     }
 
-    /// Decides on the next step.
+    /// Returns the next membership change, if one is due.
     ///
     /// # Errors
-    /// A removal or a promotion is due, and not safe now.
+    /// A removal or a promotion is due, but is not safe now.
     pub fn decide(&self) -> Result<Option<Change>, Wait> {
         if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
         }
         let ready = self.members.iter().filter(|it| self.is_to_vote(it) && self.is_healthy(it));
         let ready: Vec<_> = ready.map(|member| MemberId(member.id)).collect();
-        // Two voters fail with either of them, so a lone voter gets two more at once.
+        // A cluster of two voters fails with either one, so a lone voter gets two more at once.
         let count = if self.voters().count() == 1 && 3 <= self.size { 2 } else { 1 };
         if count <= ready.len() {
             return Ok(Some(Change::Promote(ready[..count].to_vec())));
@@ -99,10 +101,10 @@ impl View<'_> {
         Ok(Some(Change::Remove(MemberId(next.id))))
     }
 
-    /// Checks that the pods below the size can be a quorum.
+    /// Checks that the pods within the replica count can form a quorum.
     ///
     /// # Errors
-    /// They cannot; the text names the size that can.
+    /// They cannot. The reason names the smallest replica count that suffices.
     pub fn check_size(&self) -> Result<(), Wait> {
         let voters = self.voters().count();
         let mut pods: Vec<_> = self.voters().map(|it| self.set.pod_at(&it.peer_ur_ls)).collect();
@@ -123,12 +125,12 @@ impl View<'_> {
         Err(Wait::new(reason, hint))
     }
 
-    /// Tells whether a voter is above the size.
+    /// Returns whether the replica count excludes the pod of any voter.
     pub fn has_surplus_voter(&self) -> bool {
         self.voters().any(|member| self.is_surplus(member))
     }
 
-    /// Checks that a majority of some voters is healthy.
+    /// Checks that a majority of the voters that `remains` selects is healthy.
     fn check_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), Wait> {
         let (healthy, others): (Vec<_>, Vec<_>) =
             self.voters().filter(remains).partition(|member| self.is_healthy(member));
@@ -153,12 +155,14 @@ impl View<'_> {
         self.healthy.contains(&MemberId(member.id))
     }
 
-    /// A size of 0 stops the cluster, and removes no member.
+    /// Returns whether the replica count excludes a member's pod. A count of 0 only stops the
+    /// cluster, and excludes no member.
     fn is_surplus(&self, member: &Member) -> bool {
         0 < self.size && self.set.pod_at(&member.peer_ur_ls).is_some_and(|pod| self.size <= pod)
     }
 
-    /// The leader hands out an id again until its client URLs are published.
+    /// Returns whether a learner is to be promoted. It must have published its client URLs: until
+    /// then, the leader may give out its ID again.
     fn is_to_vote(&self, member: &Member) -> bool {
         member.is_learner
             && !self.is_compatible

@@ -1,4 +1,4 @@
-//! [`StatefulSet`]: the pods whose number the members follow, and Kubernetes' API for it.
+//! [`StatefulSet`]: the pods whose replica count the membership follows, and Kubernetes' API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,26 +10,29 @@ use kat_core::replica::Clock;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
-/// The most pods that become members. A greater size counts as this one.
+/// The most pods that become members. A greater replica count is capped to this number.
 const PODS_MAX: usize = 9;
-/// The pods that a member asks if it knows neither the size nor its peers.
+/// How many pods, from ordinal 0, a member queries if it knows neither the replica count nor its
+/// peers.
 pub const FIRST_PODS: usize = 3;
 /// How often an unchanged reason for a wait is logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Kubernetes' API. Each answer is of the moment of its call.
+/// The calls to Kubernetes' API that scaling needs. No answer is cached.
 #[async_trait]
 pub trait Kubernetes: Send + Sync {
     /// Returns `replicas` of the StatefulSet.
     async fn replicas(&self) -> Result<usize, Unread>;
-    /// Returns the name of a pod's claim, if that is bound to a volume.
+    /// Returns the name of a pod's PersistentVolumeClaim, if that is bound to a volume.
     async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread>;
 }
 
-/// The reason why Kubernetes' API has given no answer. It changes no membership.
+/// The reason why a call to Kubernetes' API has failed. Such a failure never changes the
+/// membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unread {
-    /// The API does not answer, or refuses with the status that begins the text. That may pass.
+    /// The API does not answer, or refuses with the HTTP status that starts the text. This may be
+    /// temporary.
     #[error("{0}")]
     Silent(String),
     /// The StatefulSet is deleted, or is of a kind that the members cannot follow.
@@ -37,10 +40,10 @@ pub enum Unread {
     Gone(String),
 }
 
-/// The reason for which a pod or a change of the size waits.
+/// The reason why a pod's start or a scaling step has to wait, with advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// The reason.
+    /// The reason for the wait, for the operator.
     pub reason: String,
     /// The advice for the operator.
     pub hint: String,
@@ -48,14 +51,14 @@ pub struct Wait {
 
 /// The StatefulSet of a member. A member is one of its pods if it has that pod's peer URL.
 pub struct StatefulSet {
-    /// Its name.
+    /// The StatefulSet's name.
     pub name: String,
     /// The ordinal of this pod.
     pub own: usize,
     /// The parts of each peer URL before and after the ordinal.
     patterns: Vec<(String, String)>,
     api: Arc<dyn Kubernetes>,
-    /// The current wait, and the time at which it was logged.
+    /// The current reason for waiting, and the time at which it was logged.
     wait: Mutex<Option<(Wait, Duration)>>,
 }
 
@@ -85,7 +88,7 @@ impl StatefulSet {
     /// Describes the StatefulSet of the pod with this name and these peer URLs.
     ///
     /// # Errors
-    /// The name or a URL is not that of one of its pods.
+    /// The pod name or a peer URL does not fit the StatefulSet's naming.
     pub fn new(
         name: &str,
         pod: &str,
@@ -104,7 +107,7 @@ impl StatefulSet {
         Ok(StatefulSet { name: name.to_owned(), own, patterns, api, wait: Mutex::default() })
     }
 
-    /// Returns the name of a pod.
+    /// Returns the name of the pod with this ordinal.
     pub fn pod(&self, pod: usize) -> String {
         format!("{}-{pod}", self.name)
     }
@@ -114,12 +117,12 @@ impl StatefulSet {
         self.patterns.iter().map(|(before, after)| format!("{before}{pod}{after}")).collect()
     }
 
-    /// Returns the peer URLs of the other pods below a size.
+    /// Returns the peer URLs of the other pods whose ordinals are below `size`.
     pub fn other_urls(&self, size: usize) -> Vec<String> {
         (0..size).filter(|pod| *pod != self.own).flat_map(|pod| self.urls(pod)).collect()
     }
 
-    /// Returns the pod that has one of these peer URLs.
+    /// Returns the ordinal of the pod that has one of these peer URLs.
     pub fn pod_at(&self, urls: &[String]) -> Option<usize> {
         let of = |url: &String, (before, after): &(String, String)| {
             ordinal(url.strip_prefix(before)?.strip_suffix(after)?)
@@ -127,8 +130,8 @@ impl StatefulSet {
         urls.iter().find_map(|url| self.patterns.iter().find_map(|pattern| of(url, pattern)))
     }
 
-    /// Tells whether a member list has one of the pods. An outdated DNS record can lead to any
-    /// other cluster.
+    /// Returns whether a member list contains any of this StatefulSet's pods. An outdated DNS
+    /// record can lead to an unrelated cluster.
     pub fn is_among(&self, members: &[Member]) -> bool {
         members.iter().any(|member| self.pod_at(&member.peer_ur_ls).is_some())
     }
@@ -136,7 +139,7 @@ impl StatefulSet {
     /// Checks that the member list has this pod at its own peer URL.
     ///
     /// # Errors
-    /// The others call it at another one, so a roll-out must not go on to change them too.
+    /// The cluster lists another URL. A rollout must then not go on to change the other pods.
     pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), Wait> {
         let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
         let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
@@ -152,26 +155,26 @@ impl StatefulSet {
         Err(Wait::new(reason, hint))
     }
 
-    /// Returns the id of this pod, if an operator has added it as the second voter and it has never
-    /// started. The first one has no quorum to admit it, and has every committed entry.
+    /// Returns this pod's member ID, if an operator has added it as the second voter and it has
+    /// never started. The first voter has no quorum to admit it, and has every committed entry.
     pub fn awaited_voter(&self, members: &[Member]) -> Option<MemberId> {
         let own = members.iter().find(|it| self.pod_at(&it.peer_ur_ls) == Some(self.own))?;
         let is_new = !own.is_learner && own.name.is_empty() && own.client_ur_ls.is_empty();
         (is_new && members.len() == 2).then_some(MemberId(own.id))
     }
 
-    /// Returns the number of pods that are to be members.
+    /// Returns the number of pods that should be members: the replica count, capped at `PODS_MAX`.
     ///
     /// # Errors
-    /// The API does not give it.
+    /// Kubernetes' API does not return the replica count.
     pub async fn size(&self) -> Result<usize, Unread> {
         Ok(self.api.replicas().await?.min(PODS_MAX))
     }
 
-    /// Returns the size, if it includes a pod.
+    /// Returns the replica count, if it includes the ordinal `pod`.
     ///
     /// # Errors
-    /// It does not, or is unknown.
+    /// The replica count excludes the pod, or is unknown.
     pub async fn size_with(&self, pod: usize) -> Result<usize, Wait> {
         let size = self.size().await?;
         let hint = match pod < PODS_MAX {
@@ -182,7 +185,7 @@ impl StatefulSet {
         if pod < size { Ok(size) } else { Err(surplus) }
     }
 
-    /// Checks that no pod above a size has left a volume, which may hold the data.
+    /// Checks that no pod with an ordinal of `size` or more has left a volume, which may hold data.
     pub(crate) async fn check_no_volume_above(&self, size: usize) -> Result<(), Wait> {
         for pod in (size..PODS_MAX).rev() {
             let Some(claim) = self.api.bound_claim(pod).await? else { continue };
@@ -197,12 +200,13 @@ impl StatefulSet {
         Ok(())
     }
 
-    /// Returns the command that starts all pods up to this one.
+    /// Returns the `kubectl` command that scales the StatefulSet to include the ordinal `pod`.
     pub(crate) fn scale(&self, pod: usize) -> String {
         format!("kubectl scale statefulset/{} --replicas {}", self.name, pod + 1)
     }
 
-    /// Sets or ends the current wait, and logs it if it is news.
+    /// Sets or clears the reason for waiting. Logs a new reason at once, and repeats it each
+    /// minute.
     pub fn report(&self, clock: &dyn Clock, wait: Option<Wait>) {
         let (mut last, now) = (self.wait.lock(), clock.now());
         if last.as_ref().is_some_and(|(it, at)| Some(it) == wait.as_ref() && now - *at < LOG_EVERY)
@@ -215,13 +219,13 @@ impl StatefulSet {
         *last = wait.map(|wait| (wait, now));
     }
 
-    /// Returns the current wait.
+    /// Returns the current reason for waiting, if any.
     pub fn wait(&self) -> Option<Wait> {
         self.wait.lock().clone().map(|(wait, _)| wait)
     }
 }
 
-/// Reads a number as Kubernetes writes it.
+/// Parses a pod's ordinal as Kubernetes writes it: without a sign or leading zeros.
 fn ordinal(text: &str) -> Option<usize> {
     text.parse().ok().filter(|pod: &usize| pod.to_string() == text)
 }

@@ -1,4 +1,5 @@
-//! Asks the other members for the states of their stores, and decides who gets this member's store.
+//! Queries the other members for their repair states, and decides who may fetch this member's
+//! store.
 //!
 //! Both work without a raft leader, and the caller needs no replica.
 
@@ -18,28 +19,28 @@ use kat_core::replica::{History, Identity, Replica};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
-/// How long a member may take to announce its state.
+/// The timeout for another member to report its repair state.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// A member that has answered.
+/// Another member's answer to a query for its repair state.
 #[derive(Clone, Debug)]
 pub(crate) struct Surveyed {
-    /// Its state.
+    /// The member's ID, repair state, applied index and leader.
     pub(crate) peer: Peer,
-    /// The peer URL at which it has answered.
+    /// The peer URL at which the member answered.
     pub(crate) url: String,
-    /// Its member list; empty if it is closed.
+    /// The member's list of members. Empty if it is closed for a repair.
     pub(crate) members: Vec<pb::Member>,
-    /// The size of its store, if it says so.
+    /// The size of the member's store in bytes, or 0 if it does not report that.
     pub(crate) store_bytes: u64,
-    /// The members to which it is connected, if it says so.
+    /// The IDs of the members to which this member is connected, if it reports them.
     pub(crate) links: Option<Vec<u64>>,
 }
 
 /// The reason why a member does not send its store.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum Withheld {
-    /// The caller is not the member that it names.
+    /// The caller is not the member that it claims to be.
     #[error("the caller does not answer at the peer URL of that member")]
     Stranger,
     /// The store is suspect, or another transfer runs.
@@ -47,7 +48,8 @@ pub enum Withheld {
     Unfit,
 }
 
-/// Returns the announcement of a running member.
+/// Returns the state that a running member announces to its peers, with its connections if it is a
+/// pod.
 pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
     let links = network.beacon().statefulset.get().map(|_| {
         let ids = replica.reader().members().into_iter().map(|member| member.id);
@@ -56,7 +58,7 @@ pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
     Announcement { links, ..network.beacon().announce(replica) }
 }
 
-/// Returns the turn to send the store to a caller whose member has these peer URLs.
+/// Verifies a caller at its member's peer URLs, and returns the permit to send it the store.
 ///
 /// # Errors
 /// The store must not be sent.
@@ -79,8 +81,8 @@ pub async fn admit(
     Err(Withheld::Stranger)
 }
 
-/// Asks the members at these peer URLs for their states. It leaves out this member, and those of
-/// another cluster or history.
+/// Queries the members at these peer URLs for their repair states. Omits this member, and members
+/// of another cluster or history.
 pub(crate) async fn survey(
     network: &dyn Network,
     own: Identity,
@@ -132,7 +134,8 @@ pub(crate) fn conflict(own: Option<History>, theirs: Option<History>) -> bool {
     own.zip(theirs).is_some_and(|(own, theirs)| own.conflicts_with(theirs))
 }
 
-/// Returns the size of the store of the first member of a cluster that answers at these URLs.
+/// Returns the store size, in bytes, of the first member of `cluster` that answers at these URLs,
+/// or 0 if none does.
 pub(crate) async fn store_bytes(
     network: &dyn Network,
     cluster: Option<ClusterId>,
@@ -150,7 +153,7 @@ pub(crate) async fn store_bytes(
     0
 }
 
-/// Reads the announcement at a peer URL; `None` if the program there knows no repairs.
+/// Fetches the announcement at a peer URL. Returns `None` if that process does not support repairs.
 async fn announcement(network: &dyn Network, url: &str) -> io::Result<Option<Announcement>> {
     network.call(url, Call::State, ANSWER_WITHIN).await
 }

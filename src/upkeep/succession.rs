@@ -4,9 +4,9 @@
 //! then the old member is removed, and only then does the claimant learn the new id. The successor
 //! promotes itself once it has caught up.
 //!
-//! A successor's id names its predecessor, the time of the replacement, and whether it is to vote.
-//! So the member list shows how far each replacement has come, and any leader continues it. The
-//! log has only changes that every release of kat applies.
+//! A successor's id encodes its predecessor, the time of the replacement, and whether it is to
+//! vote. So the member list shows the progress of each replacement, and any leader can continue it.
+//! The log gets only membership changes that every release of kat can apply.
 //!
 //! Replacements do not wait for each other: the removal of a voter without a log costs no quorum.
 //!
@@ -21,30 +21,30 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::log::{MemberAdd, MemberRemove};
 
-/// The low bits of a successor's id: the minute of the replacement, and one bit for the vote. The
-/// others are a hash of the predecessor's id.
+/// The number of low bits in a successor's ID that hold the minute of the replacement, and one bit
+/// for whether it will vote. The other bits are a hash of the predecessor's ID.
 const STAMP_BITS: u32 = 24;
 const MINUTES: u64 = 1 << (STAMP_BITS - 1);
 const MINUTES_PER_DAY: u64 = 24 * 60;
 
-/// Replacements of one member in a day. A disk that needs more is failing.
+/// The most replacements of one member in a day. A disk that needs more is failing.
 const DAILY_MAX: usize = 2;
 
-/// A request to be replaced.
+/// A request to be replaced under a new ID, from a member that has lost its raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The name of the member.
     pub name: String,
-    /// The URLs at which the claimant listens. A successor keeps those of the member list.
+    /// The peer URLs of the requesting process. The successor keeps the URLs in the member list.
     pub peer_urls: Vec<String>,
-    /// The id that the claimant had. Without it, the name and a URL identify the member.
+    /// The member's old ID. If it is unknown, the name and a URL identify the member.
     pub old: Option<MemberId>,
 }
 
 /// The cluster as its raft leader sees it after a linearizable read.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
-    /// The members.
+    /// The current member list.
     pub members: &'a [Member],
     /// The ids of former members.
     pub removed: &'a [MemberId],
@@ -52,40 +52,40 @@ pub struct Cluster<'a> {
     pub is_compatible: bool,
     /// The members for which a process answers, the leader included.
     pub answering: &'a [MemberId],
-    /// The last entry that each member has acknowledged to this leader.
+    /// The index of the last entry that each member has acknowledged to this leader.
     pub matched: &'a [(MemberId, LogIndex)],
-    /// The time since 1970.
+    /// The wall-clock time, since the Unix epoch.
     pub now: Duration,
 }
 
 /// The next step of a replacement.
 #[derive(Debug)]
 pub enum Step {
-    /// The leader makes this change of members, and decides again.
+    /// The leader makes this membership change, and then decides again.
     Change(Request),
-    /// The claimant begins as the learner with this id, with an empty log.
+    /// The requesting process starts as the learner with this ID, with an empty log.
     Admit(MemberId),
 }
 
 /// The reason why a member is not replaced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// Stock etcd may be a member.
+    /// A migration is unfinished, so a member may still run stock etcd.
     #[error("the migration from etcd is not finished")]
     Migration,
     /// The other voters can never be a quorum.
     #[error("the other members of a cluster with fewer than three voters are no quorum")]
     TooFewVoters,
-    /// The claim fits no member.
+    /// The request matches no member.
     #[error("the cluster has no member with this name and peer URL")]
     Unknown,
-    /// The claimant's member was removed, or another process has replaced it.
+    /// The requesting member was removed, or another process has replaced it.
     #[error("the member was removed from the cluster")]
     Removed,
-    /// The member has reached the daily limit.
+    /// The member has reached the daily limit of replacements.
     #[error("the member was replaced twice in the last 24 hours: its disk may be failing")]
     Limit,
-    /// The member is not lost.
+    /// A process still answers as this member, so the member is not lost.
     #[error("a process answers as member {0}")]
     Answers(MemberId),
     /// Too few of the other voters answer.
@@ -94,7 +94,8 @@ pub enum Denial {
     /// The member with this name is being repaired.
     #[error("{0} is being repaired, and a cluster repairs one member at a time")]
     Busy(String),
-    /// The successor would get a suspect store. This voter, if any, should lead instead.
+    /// The leader's store, which the successor would get, may be damaged. The given voter, if any,
+    /// should lead instead.
     #[error("the store of the raft leader may be damaged, so another member has to lead")]
     Suspect(Option<MemberId>),
 }
@@ -107,13 +108,14 @@ impl Step {
 }
 
 impl Denial {
-    /// Tells whether the same claim may succeed later.
+    /// Returns whether the denial is temporary, so that the same request may succeed later.
     pub fn may_pass(&self) -> bool {
         matches!(self, Denial::Answers(_) | Denial::NoQuorum | Denial::Busy(_) | Denial::Suspect(_))
     }
 }
 
-/// Decides on the next step. The claimant may crash after any step, and claim again.
+/// Returns the next step of a replacement. The requesting process may crash after any step, and
+/// repeat its request.
 ///
 /// # Errors
 /// The member is not replaced, or not now.
@@ -123,7 +125,7 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     if cluster.answering.contains(&id) {
         return Err(Denial::Answers(id));
     }
-    // An earlier leader may have known of entries, and have added a successor.
+    // An earlier leader may have seen this member acknowledge entries, and added a successor.
     if cluster.is_unused(old) && cluster.successor_of(id).is_none() {
         return Ok(Step::Admit(id));
     }
@@ -146,11 +148,11 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     Ok(Step::Change(Request::MemberAdd(add)))
 }
 
-/// Checks the stores before a replacement begins, by the states of the other members but the lost
-/// one. The successor gets its store from the leader.
+/// Checks that a replacement may begin, given the repair states of the other members except the
+/// lost one. The successor will get its store from the leader.
 ///
 /// # Errors
-/// The leader's store is suspect, or another member has the turn to repair its own.
+/// The leader's store is suspect, or another member is repairing its own store.
 pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Result<(), Denial> {
     if is_suspect {
         let intact =
@@ -161,10 +163,11 @@ pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Re
     busy.map_or(Ok(()), |it| Err(Denial::Busy(format!("member {}", it.id))))
 }
 
-/// Finds the member that a claim is about. Any member can make these checks, with its own list.
+/// Finds the member that a replacement request is about. Any member can run these checks on its own
+/// member list.
 ///
 /// # Errors
-/// A denial that does not pass.
+/// A permanent denial: one for which `may_pass` is false.
 pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Denial> {
     if cluster.is_compatible {
         return Err(Denial::Migration);
@@ -192,7 +195,7 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
     Ok(old)
 }
 
-/// Tells whether one member has replaced another one, or is about to.
+/// Returns whether the ID `new` was derived from `old`: `new` has replaced `old`, or is about to.
 pub fn succeeds(new: MemberId, old: MemberId) -> bool {
     new.0 >> STAMP_BITS == hash(old)
 }
@@ -209,12 +212,13 @@ pub fn is_joining(member: &Member, removed: &[MemberId]) -> bool {
         && (member.id & 1 == 1 || member.client_ur_ls.is_empty())
 }
 
-/// Tells whether a removed member lives on in one of these, through one replacement or more.
+/// Returns whether one of `members` has replaced the member `old`, directly or through several
+/// replacements.
 pub fn is_continued(old: MemberId, members: &[Member], removed: &[MemberId]) -> bool {
     members.iter().any(|member| predecessors(MemberId(member.id), removed).any(|id| id == old))
 }
 
-/// Returns the members that one has replaced, directly or not; the latest is first.
+/// Returns the members that `id` has replaced, directly or indirectly, the latest first.
 pub fn predecessors(id: MemberId, removed: &[MemberId]) -> impl Iterator<Item = MemberId> {
     let earlier = move |id: &MemberId| predecessor(*id, removed);
     std::iter::successors(earlier(&id), earlier).take(removed.len())
@@ -237,8 +241,8 @@ impl<'a> Cluster<'a> {
         self.members.iter().find(|member| succeeds(MemberId(member.id), old))
     }
 
-    /// Tells whether a successor can begin with an empty log. It cannot have voted: it publishes
-    /// its client URLs before it promotes itself.
+    /// Returns whether a member is a successor that can still start with an empty log. Such a
+    /// member cannot have voted: it publishes its client URLs before it promotes itself.
     fn is_unused(&self, member: &Member) -> bool {
         is_joining(member, self.removed) && self.is_unstarted(member)
     }
@@ -253,7 +257,7 @@ impl<'a> Cluster<'a> {
         self.now.as_secs() / 60 % MINUTES
     }
 
-    /// Counts the replacements of the last day that led to a member, up to the limit.
+    /// Counts the replacements in the last 24 hours that led to the member `id`, up to `DAILY_MAX`.
     fn replacements_today(&self, id: MemberId) -> usize {
         let is_recent = |id: &MemberId| {
             let age = self.minute().wrapping_sub(id.0 >> 1) % MINUTES;

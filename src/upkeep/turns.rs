@@ -1,10 +1,10 @@
 //! [`View`]: decides from the states of the other members whether a repair may begin.
 //!
-//! Repairs take turns without a quorum, which two damaged members of three do not have. A member
-//! announces a claim, then asks the others, and goes on only if it sees no other claim. Of two
-//! members that claim at once, at least one sees the other; the one with the higher id withdraws
-//! (Burns' mutual exclusion). The turns protect the quorum and the source. The data is safe
-//! without them.
+//! Repairs take turns without needing a quorum, which is missing when two of three members are
+//! damaged. A member announces a claim on the turn, then queries the others, and proceeds only if
+//! it sees no other claim. Of two members that claim at once, at least one sees the other; the one
+//! with the higher id withdraws (Burns' mutual exclusion). The turns protect the quorum, and the
+//! member that sends its store. The data is safe without them.
 
 use std::cmp::Reverse;
 
@@ -12,46 +12,46 @@ use serde::{Deserialize, Serialize};
 
 use kat_proto::ids::{LogIndex, MemberId};
 
-/// The state that a member announces to the others.
+/// The repair state that a member announces to the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It runs, and knows of no damage.
+    /// The member runs, and knows of no damage.
     #[default]
     Serving,
-    /// It runs a release that knows no repairs.
+    /// The member runs a release of kat that does not support repairs.
     Older,
-    /// It runs stock etcd, or its cluster may have such members.
+    /// The member runs stock etcd, or its cluster may still have such members.
     Migrating,
-    /// Its store is damaged or disputed, and it still votes.
+    /// The member's store is damaged or disputed, but the member still votes.
     Damaged,
-    /// The same, and it claims the turn to close.
+    /// The member is damaged, still votes, and claims the turn to close for a repair.
     Leaving,
-    /// It is closed for a repair.
+    /// The member is closed for a repair, and waits.
     Waiting,
-    /// The same, and it claims the turn to fetch a store, or has it.
+    /// The member is closed for a repair, and claims or holds the turn to fetch a store.
     Fetching,
 }
 
 /// Another member that answers, with the same cluster id and history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The member's ID.
     pub id: MemberId,
-    /// Its state.
+    /// The repair state that the member announces.
     pub state: State,
-    /// The last entry that its store holds; 0 if it is closed.
+    /// The member's applied index, or 0 if it is closed for a repair.
     pub applied: LogIndex,
-    /// The raft leader that it knows, if it says so.
+    /// The raft leader that the member knows, if it reports one.
     pub leader: Option<MemberId>,
 }
 
 /// The cluster as a damaged member sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// The damaged member.
+    /// The ID of the damaged member.
     pub own: MemberId,
-    /// All voters.
+    /// The IDs of all voters.
     pub voters: &'a [MemberId],
     /// The other members that answer.
     pub peers: &'a [Peer],
@@ -69,24 +69,25 @@ pub enum Obstacle {
     /// Too few voters confirm the cluster and its history.
     #[error("only {answering} of {voters} voters answer, which is no majority")]
     NoMajority {
-        /// The voters that answer, this member included.
+        /// The number of voters that answer, this member included.
         answering: usize,
-        /// All voters.
+        /// The total number of voters.
         voters: usize,
     },
     /// The others could not commit without this member.
     #[error("the cluster would have no quorum without this member")]
     Quorum,
-    /// Another member is being repaired, or claims the turn.
+    /// The given member is being repaired, or claims the turn for a repair.
     #[error("member {0} is repaired first")]
     Turn(MemberId),
-    /// Another member is closed for a repair. It may be waiting for this one to drop its claim.
+    /// The given member is closed for a repair. It may be waiting for this member to drop its
+    /// claim.
     #[error("member {0} is repaired first")]
     Closed(MemberId),
-    /// No member that answers can send a store that fits the log.
+    /// No member that answers can send a store that is recent enough for this member's log.
     #[error("no member that answers has an intact, undisputed store that is recent enough")]
     NoSource,
-    /// No other member can send its store at all.
+    /// All other members run a release that cannot send its store.
     #[error("the other members run a release that cannot send its store")]
     Older,
 }
@@ -97,7 +98,8 @@ impl Obstacle {
         matches!(self, Obstacle::Alone | Obstacle::Migration | Obstacle::Older)
     }
 
-    /// Tells whether a member that has claimed the turn keeps its claim while it waits.
+    /// Returns whether the member `own` keeps its claim on the turn while it waits: the lower ID
+    /// wins.
     pub fn keeps_claim(self, own: MemberId) -> bool {
         matches!(self, Obstacle::Turn(other) if own < other)
     }
@@ -141,7 +143,8 @@ impl View<'_> {
         Err(if all_are_older { Obstacle::Older } else { Obstacle::NoSource })
     }
 
-    /// Requires a majority, and no other member in one of the states.
+    /// Checks that a majority answers, that no migration runs, and that no peer is in a `claims`
+    /// state.
     fn check(&self, claims: &[State]) -> Result<(), Obstacle> {
         if self.voters == [self.own] {
             return Err(Obstacle::Alone);

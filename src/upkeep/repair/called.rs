@@ -30,7 +30,8 @@ pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replic
     }
 }
 
-/// Records a call, and returns the reason for which the member stops.
+/// Records the call from an old cluster on disk, and returns the report with which the member
+/// stops.
 pub(super) fn on_called(repairer: &Repairer, old: &OldCluster) -> Report {
     let (cluster, peers) = (ClusterId(old.cluster).to_string(), old.peer_urls.join(","));
     let text = "this member has begun a new cluster, but its old one calls it: it stops serving";

@@ -1,6 +1,6 @@
 //! Waits until the raft leader gives a new id to a member that has lost its raft log.
 //!
-//! After a kill the member claims again, and gets the same id until it has used that id.
+//! After a kill the member repeats its request, and gets the same id until it has used that id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,22 +22,22 @@ use kat_proto::report::{Kind, Report};
 /// The size of a new member's log and store before its first snapshot.
 const EMPTY_MEMBER_BYTES: u64 = 8 << 20;
 
-/// A member that is to be replaced.
+/// A member that has lost its raft log, and is to be replaced under a new ID.
 pub struct Lost {
-    /// The loss, in words.
+    /// A description of the loss.
     pub text: String,
-    /// Its cluster, if it knows that.
+    /// The member's cluster ID, if known.
     pub cluster: Option<ClusterId>,
-    /// Its id, unless its name and URLs have to identify it.
+    /// The member's old ID. If it is unknown, the name and peer URLs identify the member.
     pub member: Option<MemberId>,
     /// The peer URLs of the other members.
     pub urls: Vec<String>,
-    /// Whether it waits for a majority without a limit.
+    /// Whether the member waits for a majority indefinitely, instead of giving up after `WAIT_MAX`.
     pub waits: bool,
 }
 
-/// Has the raft leader replace a closed member, and records that the repair has begun. Returns the
-/// ids of the successor.
+/// Requests that the raft leader replace a closed member, and records that the repair has begun.
+/// Returns the successor's cluster and member IDs.
 ///
 /// # Errors
 /// The member is not replaced.
@@ -91,15 +91,15 @@ pub async fn claim(
     Ok(Identity { cluster: ClusterId(cluster), member: id })
 }
 
-/// Returns these peer URLs, and those that the flags and the callers name.
+/// Returns `urls` plus the other members' peer URLs that are known from the flags or from callers.
 fn with_other_urls(repairer: &Repairer, network: &dyn Network, urls: &[String]) -> Vec<String> {
     let (setup, callers) = (repairer.setup(), network.beacon().callers());
     let more = setup.named_urls.iter().chain(&callers).filter(|url| !setup.peer_urls.contains(url));
     urls.iter().chain(more).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Checks that the disk can take the store of the members at these URLs, and that the lost files
-/// have not come back.
+/// Checks that the disk is writable and has space for the store of the members at `urls`, and that
+/// the lost files have not come back.
 async fn check_disk(
     repairer: &Repairer,
     network: &dyn Network,

@@ -1,4 +1,5 @@
-//! The contents of the side files of repairs. Every later release must read them.
+//! The JSON contents of the files that record repairs. Every later release must be able to read
+//! them.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,30 +10,30 @@ use kat_proto::ids::{ClusterId, MemberId};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
-/// Damage that was found.
+/// Damage that was found in a member's store or raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
-    /// The damaged part.
+    /// The damaged part: the store or the raft log.
     pub fault: Fault,
-    /// The damage, in words.
+    /// A description of the damage.
     pub text: String,
-    /// Whether the store is intact, and only takes the space that a snapshot needs. Its repair says
-    /// nothing about the disk, so it is neither limited nor remembered.
+    /// Whether the store is intact but outdated, and occupies the space that a snapshot needs. Such
+    /// a repair does not suggest a failing disk, so it is neither limited nor kept on record.
     #[serde(default, rename = "isStale", skip_serializing_if = "std::ops::Not::not")]
     pub is_stale: bool,
 }
 
-/// Damage that is not repaired yet.
+/// Damage that is recorded on disk for the next startup to repair.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Pending {
     #[serde(rename = "finding")]
     pub(super) damage: Damage,
-    /// The generation of the damaged store, once its repair has begun. The log names another one
-    /// from the commit point on.
+    /// The generation of the damaged store, once its repair has begun. From the repair's commit
+    /// point on, the raft log names another generation.
     pub(super) generation: Option<u64>,
 }
 
-/// The cluster, as the member last knew it.
+/// The member's IDs and last known member list, saved outside the store for use during a repair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Known {
@@ -42,7 +43,7 @@ pub struct Known {
     pub(crate) members: Vec<KnownMember>,
 }
 
-/// A member of the cluster.
+/// One member in the saved member list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KnownMember {
@@ -51,28 +52,28 @@ pub(crate) struct KnownMember {
     pub(crate) is_learner: bool,
 }
 
-/// One repair. Times are seconds since 1970.
+/// The record of one repair. Times are in seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The damage that was repaired.
     #[serde(flatten)]
     pub damage: Damage,
     pub(super) began: i64,
-    /// The time of its end; none while it runs.
+    /// The Unix time at which the repair ended; `None` while it runs.
     pub ended: Option<i64>,
     /// The directory with the damaged files, if they were kept.
     pub kept: Option<String>,
 }
 
 impl Damage {
-    /// Describes a part that has lost data.
+    /// Describes data loss in the store or the raft log.
     pub fn new(fault: Fault, text: impl Into<String>) -> Damage {
         Damage { fault, text: text.into(), is_stale: false }
     }
 }
 
 impl Known {
-    /// Returns the cluster as a running member knows it.
+    /// Returns the IDs and the current member list of a running member.
     pub fn of(replica: &Replica) -> Known {
         let reader = replica.reader();
         Known::new(replica.identity(), reader.members(), reader.is_compatible())
@@ -96,7 +97,7 @@ impl Known {
         self.members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id)).collect()
     }
 
-    /// Returns the same cluster, with a successor in the place of this member.
+    /// Returns this member list with `successor` in place of this member's ID.
     pub(super) fn with_successor(mut self, successor: MemberId) -> Known {
         self.members.retain(|it| it.id != successor.0 || it.id == self.member);
         self.members

@@ -17,17 +17,17 @@ use kat_core::replica::Replica;
 use kat_core::replica::repair::Fault;
 use kat_proto::report::{Kind, Report, quoted};
 
-/// The query for what a store has of the writes up to a revision.
+/// The name of the query for checksums of a store's writes up to a revision.
 pub const WITNESS_QUERY: &str = "store-witness";
-/// How long a member may take to answer it: it walks its index.
+/// The timeout for `WITNESS_QUERY`. It is long because the member walks its key index.
 const WITNESS_WITHIN: Duration = Duration::from_secs(10);
-/// How often a member that could not finish a repair checks that again.
+/// How often a member that could not complete a repair now checks the preconditions again.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// How long a member keeps serving after a repair that has failed.
+/// How long a member keeps serving after a failed repair, before it tries again.
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
 
-/// Waits until the member may close, and returns its damage; `None` if a snapshot or a later scrub
-/// has ended the damage.
+/// Waits until the member may close for a repair, and returns its damage. Returns `None` if a
+/// snapshot or a later scrub has cleared the damage.
 pub(super) async fn await_turn(
     repairer: &Repairer,
     network: &dyn Network,
@@ -64,21 +64,21 @@ pub(super) async fn await_turn(
                 repairer.pause(Waiter::Repair, obstacle.to_string(), hint).await;
             }
         }
-        // The others may be behind by one pause.
+        // Compare with the previous round's index: the others may lag by one pause.
         applied = now_applied;
     }
     None
 }
 
-/// Gives up the claim to close.
+/// Drops the claim on the turn to close: announces `state`, and deletes the pending damage record.
 pub(super) async fn withdraw(repairer: &Repairer, network: &dyn Network, state: State) {
     network.beacon().set(state);
     let host = Arc::clone(repairer.host());
     repairer.host().blocking(move || host.save(Place::Pending, None)).await.ok();
 }
 
-/// Checks that these other members could repair this one if it closed now, and records the damage
-/// for the next start.
+/// Checks that `others` could repair this member if it closed now, and records the damage for the
+/// next startup.
 async fn prepare(
     repairer: &Repairer,
     network: &dyn Network,
@@ -108,7 +108,8 @@ async fn prepare(
     }
     let mut sizes = Vec::new();
     for source in others.iter().filter(|it| it.peer.state == State::Serving) {
-        // A member looks a query up only for a caller that it reaches at its peer URL.
+        // A peer looks up a query's name only after it has reached the caller's peer URL. So
+        // `Unsupported` for this unknown name proves that the peer reaches this member.
         let answer = network.ask(source.peer.id, "none", Value::Null, ANSWER_WITHIN).await;
         let is_confirmed = answer == Err(Unanswered::Unsupported);
         sizes.extend(is_confirmed.then_some(source.store_bytes));
@@ -134,8 +135,8 @@ async fn prepare(
     prepare.await.unwrap_or_else(|panic| unable(panic.text, "restart it"))
 }
 
-/// Tells whether the other members continue the history of this stale store. After a rollback of
-/// their disks, it can have the only copy of acknowledged writes.
+/// Returns whether the other members' stores continue the history of this stale store. After a
+/// rollback of their disks, this store may have the only copy of acknowledged writes.
 async fn is_continued(
     repairer: &Repairer,
     network: &dyn Network,

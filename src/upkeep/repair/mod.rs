@@ -6,21 +6,21 @@
 //!   a start finds damage ────────────────────────────────────────────────┴─ repair ─ open
 //! ```
 //!
-//! A repair runs while the member is closed, as a part of its start. So a kill or a power cut needs
-//! no path of its own: the next start resumes.
+//! A repair runs during startup, while the member is closed: it neither serves nor votes. So a kill
+//! or a power cut needs no separate code path: the next start resumes the repair.
 //!
 //! A member whose read meets damage stops serving at once. A member that finds damage in a scrub, a
 //! backup or a transfer keeps voting until its turn, because its exit could cost the quorum. If
 //! that repair fails and the store still opens, the member serves again, and retries in an hour.
 //!
-//! A member whose disk has no room for a snapshot beside its stale store takes the same steps: only
-//! a closed member can give the space of its store to the new one.
+//! A member whose disk has no space for a snapshot beside its stale store goes through the same
+//! steps: only a closed member can delete its store to make space for the new one.
 //!
 //! A repair of the store keeps the member's id, term and vote. The log keeps all entries if it has
 //! the last entry of the new store; otherwise it begins after the store, as after a snapshot.
 //!
 //! - `procedure.rs`: all steps of a repair, in their order. Begin here.
-//! - `leaving.rs`, `sources.rs`, `claim.rs`: its three waits: to close, for a store, for a new id.
+//! - `leaving.rs`, `sources.rs`, `claim.rs`: waiting to close, for a store, and for a new id.
 //! - `running.rs`: the tasks of a running member.
 //! - `called.rs`: stops a member that has begun a new cluster beside its old one.
 //! - `repairer.rs`: the setting, the record, and the limit of two repairs in a day.

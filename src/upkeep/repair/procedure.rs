@@ -29,7 +29,7 @@ pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     let leave = async {
         loop {
             repairer.0.found.subscribe().wait_for(Option::is_some).await.ok();
-            // A leader that sends no snapshot could not help members that are behind.
+            // A damaged leader sends no snapshots, so it could not help followers that lag.
             replica.hand_over().await;
             if let Some(damage) = await_turn(repairer, network, replica).await {
                 return damage;
@@ -46,13 +46,13 @@ pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     }
 }
 
-/// Records the damage that has crashed a member, if its next start repairs that.
+/// Records the damage that has crashed a member. Returns a report if a restart will repair it.
 pub fn on_crash(repairer: &Repairer, panic: &Panic) -> Option<Report> {
     repairer.prepare_restart(panic).then(|| stopped(&panic.text))
 }
 
-/// Does the same when a peer misses acknowledged entries where the start has removed a torn write.
-/// Without a torn write, the directory is an old copy.
+/// Records a damaged log for a repair, when this member lacks entries that it acknowledged and its
+/// startup removed a torn write. Without a torn write the directory is an old copy: returns `None`.
 pub fn on_outdated(repairer: &Repairer, replica: &Replica) -> Option<Report> {
     (replica.was_log_torn() && repairer.is_possible(Fault::Log)).then(|| {
         let text = "the end of the raft log is damaged, and had acknowledged entries";
@@ -66,11 +66,11 @@ fn stopped(damage: &str) -> Report {
     Kind::REPAIR_DUE.report("the member has stopped for a repair", fix).because(damage)
 }
 
-/// Opens a member with a function that blocks, and repairs it first if it is damaged. The caller
-/// holds the lock of the directory.
+/// Opens a member with the blocking function `open`, and repairs it first if it is damaged. The
+/// caller holds the directory's lock.
 ///
 /// # Errors
-/// Those of `open`. For damage that cannot be repaired, the error also says why not.
+/// An error of `open`. For damage that cannot be repaired, the error also says why not.
 pub async fn open<M: AsRef<Replica> + Send + 'static>(
     repairer: &Repairer,
     network: &dyn Network,
@@ -81,7 +81,7 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
         Box::pin(rejoin(repairer, network, old)).await?;
     }
     let (open, mut failure) = (Arc::new(open), None);
-    // The limit of repairs ends the loop.
+    // The daily limit of repairs ends the loop.
     loop {
         let pending = host.read::<Pending>(Place::Pending).filter(|pending| {
             repairer.is_possible(pending.damage.fault) && repairer.0.failed.get().is_none()
@@ -126,7 +126,7 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
     }
 }
 
-/// Finds the damage behind the refusal of a start, if it is of a kind that is repaired. The
+/// Diagnoses why the member failed to open. Returns the damage if it is of a repairable kind. The
 /// error is the reason why this member cannot repair it.
 async fn examine(repairer: &Repairer, refusal: &Report) -> Result<Option<Damage>, &'static str> {
     let Some(text) = refusal.why.clone().filter(|_| refusal.is_damage()) else {
@@ -136,7 +136,7 @@ async fn examine(repairer: &Repairer, refusal: &Report) -> Result<Option<Damage>
     let host = Arc::clone(repairer.host());
     let names_log = text.contains(&*host.path(Place::Log).to_string_lossy());
     let fault = match repairer.blocking(move || Ok(diagnose(&host.inspect()?))).await {
-        // The log can be read and not written: a new store would not help.
+        // The log is readable but not writable: a new store would not help.
         Ok(Fault::Store) if names_log => return Ok(None),
         Ok(fault) => fault,
         Err(report) if report.is_damage() => Fault::Log,
@@ -145,8 +145,8 @@ async fn examine(repairer: &Repairer, refusal: &Report) -> Result<Option<Damage>
     repairer.hindrance(fault).map_or(Ok(Some(Damage::new(fault, text))), Err)
 }
 
-/// Replaces a damaged store by that of another member. `damaged` is its generation, if an earlier
-/// start has begun the repair. With `waits`, the member waits and retries without a limit.
+/// Replaces a damaged store with a copy from another member. `damaged` is the store's generation,
+/// if an earlier run began the repair. With `waits`, the member waits and retries indefinitely.
 async fn rebuild(
     repairer: &Repairer,
     network: &dyn Network,
@@ -161,7 +161,7 @@ async fn rebuild(
         Ok((engines, log))
     };
     let (engines, log) = match repairer.blocking(inspect).await {
-        // The start checks the log again, and finds the greater damage.
+        // The log is damaged too. The next attempt to open finds that, and handles it.
         Err(report) if report.is_damage() => return Ok(repairer.abandon()?),
         inspected => inspected?,
     };
@@ -211,15 +211,15 @@ async fn replace(
         cluster: identity.map(|it| it.cluster),
         member: identity.map(|it| it.member),
         urls: repairer.peer_urls(),
-        // No command of the operator needs a directory without files.
+        // Waiting blocks no operator command if the directory has no files.
         waits: repairer.setup().is_service || !repairer.host().exists(Place::Log),
     };
-    // The leader removes the old member. No file has changed before.
+    // The leader removes the old member here. No file has changed before this point.
     let successor = claim(repairer, network, lost).await?;
     let own = repairer.clone();
     let renew = move || {
         own.set_aside(Files::Member)?;
-        // From here on, the missing log shows the loss to the next start.
+        // From here on, the missing log is enough for the next startup to detect the loss.
         own.host().save(Place::Pending, None)?;
         own.create(successor)?;
         own.finish()
@@ -227,7 +227,8 @@ async fn replace(
     Ok(repairer.blocking(renew).await?)
 }
 
-/// Does the same for a member whose old cluster has called, or refuses the start.
+/// Replaces a member that bootstrapped by accident with a learner of its old cluster, if the
+/// setting is `replace`. Otherwise refuses to start.
 async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> Result<(), Report> {
     let refusal = called::refusal(repairer, &old);
     if repairer.setup().setting != Repair::Replace {
@@ -247,7 +248,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
     let renew = move || {
         own.host().keep_new_cluster()?;
         own.create(successor)?;
-        // Last: until the new member has a store, no other file names its peers.
+        // Removed last: until the new member has a store, no other file names its peers.
         own.host().save(Place::OldCluster, None)?;
         own.finish()
     };
@@ -257,7 +258,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
 fn on_opened(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     repairer.end_wait();
     if is_catching_up(repairer, replica) {
-        // After a kill, too, probes are answered until the store has arrived.
+        // Also after a kill, answer probes as a closed member until the store has arrived.
         repairer.close(network, Some(replica.identity()));
     }
     if let Err(Report { what, why, .. }) = repairer.abandon() {

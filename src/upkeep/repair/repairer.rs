@@ -18,18 +18,18 @@ use kat_core::replica::repair::Fault;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::report::{Kind, Report, damaged, quoted};
 
-/// The repairs in a day after which a damaged member gets no further one.
+/// The most repairs of a member in 24 hours. Further damage is not repaired automatically.
 pub const REPAIRS_MAX: usize = 2;
-/// The repairs that the record keeps.
+/// How many past repairs are kept in the repair history file.
 const ENTRIES_MAX: usize = 16;
-/// The pause before a member that waits asks the others again.
+/// The interval at which a waiting member polls the other members.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
-/// How long a closed member waits for a majority and a source before it refuses to start.
+/// How long a closed member waits for a majority and an intact store before it refuses to start.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(20);
 /// How often [`Waiter::Member`] logs an unchanged reason.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// The repairs of one member, from its start to its stop. A clone shares the state.
+/// The repair state of one member, from startup to shutdown. Clones share the state.
 #[derive(Clone)]
 pub struct Repairer(pub(super) Arc<Inner>);
 
@@ -38,26 +38,26 @@ pub(super) struct Inner {
     setup: Setup,
     pub(super) known: Mutex<Option<Known>>,
     entries: Mutex<Vec<Entry>>,
-    /// Damage of the running member.
+    /// Damage that was found while the member runs, and awaits a repair.
     pub(super) found: watch::Sender<Option<Damage>>,
     /// The reason for which the repair waits, the advice, and the time at which they were logged.
     wait: Mutex<Option<(String, String, Duration)>>,
     pub(super) failed: OnceLock<Failed>,
     is_removed: AtomicBool,
-    /// Set while the member is opened: a panic of the engine then returns as an error.
+    /// Set while the member is being opened. An engine panic is then returned as an error.
     is_opening: AtomicBool,
     /// Set once the member is closed for a repair, with its ids if it knows them.
     closed: watch::Sender<Option<Option<Identity>>>,
 }
 
-/// A repair that this start has given up.
+/// A repair that this process attempted and gave up.
 pub(super) struct Failed {
     pub(super) damage: Damage,
     pub(super) why: String,
     pub(super) at: Duration,
 }
 
-/// The subject of a wait, in the log.
+/// Who is waiting, for the wording and the frequency of the log message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Waiter {
     /// The repair of a member that has its raft log.
@@ -69,19 +69,19 @@ pub enum Waiter {
 /// The reaction of the process to the failure of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reaction {
-    /// It exits with the code of the failure.
+    /// The process exits with the failure's exit code.
     Exit,
-    /// It restarts; or it exits with 1, so that a supervisor starts it again.
+    /// The process restarts itself, or exits with 1 so that a supervisor restarts it.
     Restart,
-    /// The panic returns to a caller that expects it.
+    /// The panic unwinds to a caller that handles it.
     Unwind,
 }
 
 /// The reason why a member is not repaired.
 pub enum Declined {
-    /// The cluster does not allow it. The refusal of the damaged member stays.
+    /// The cluster does not allow the repair, for this reason. The original startup error stands.
     Because(String),
-    /// Another failure takes the place of that refusal.
+    /// The repair itself has failed. This report replaces the original startup error.
     Failed(Report),
 }
 
@@ -92,7 +92,7 @@ impl From<Report> for Declined {
 }
 
 impl Declined {
-    /// Returns the failure of a start whose member was refused with `refusal`.
+    /// Returns the final startup error, given `refusal`, the error with which opening failed.
     pub(super) fn into_report(self, refusal: Report) -> Report {
         let damage = refusal.why.clone().unwrap_or_default();
         match self {
@@ -105,7 +105,7 @@ impl Declined {
 }
 
 impl Repairer {
-    /// Reads the side files of a member, which need not exist.
+    /// Creates a repairer from the saved member list and repair history, which need not exist.
     pub fn new(host: Arc<dyn Host>, setup: Setup) -> Repairer {
         Repairer(Arc::new(Inner {
             known: Mutex::new(host.read(Place::Peers)),
@@ -121,12 +121,12 @@ impl Repairer {
         }))
     }
 
-    /// Returns the machine of the member.
+    /// Returns the member's `Host`: its disk, clock and process.
     pub fn host(&self) -> &Arc<dyn Host> {
         &self.0.host
     }
 
-    /// Returns the facts of this start.
+    /// Returns the repair settings with which the member was started.
     pub fn setup(&self) -> &Setup {
         &self.0.setup
     }
@@ -142,12 +142,13 @@ impl Repairer {
         self.known().map_or_else(named, |known| known.peer_urls())
     }
 
-    /// Tells whether the setting and the cluster allow the repair of a part.
+    /// Returns whether the setting and the cluster allow a repair of the store or the log.
     pub fn is_possible(&self, fault: Fault) -> bool {
         self.hindrance(fault).is_none()
     }
 
-    /// Returns the reason why the setting or the cluster forbids the repair of a part.
+    /// Returns the reason why the setting or the cluster forbids a repair of the store or the log,
+    /// or `None` if the repair is allowed.
     pub fn hindrance(&self, fault: Fault) -> Option<&'static str> {
         let known = self.known();
         let has_peers = known.as_ref().map_or(!self.peer_urls().is_empty(), Known::can_repair);
@@ -165,7 +166,7 @@ impl Repairer {
         })
     }
 
-    /// Returns the ids of the member, and the other members with their peer URLs, as recorded.
+    /// Returns the member's IDs, and the other members with their peer URLs, from the saved list.
     pub fn recorded(&self) -> Option<(Identity, Vec<pb::Member>)> {
         let known = self.known()?;
         let own = known.identity();
@@ -178,7 +179,7 @@ impl Repairer {
         Some((own, others.map(row).collect()))
     }
 
-    /// Takes damage of the running member. If a repair is possible, the member closes as soon as
+    /// Reports damage in the running member. If a repair is possible, the member closes as soon as
     /// its cluster can do without it.
     pub(crate) fn report(&self, damage: Damage) {
         if !self.is_possible(damage.fault) {
@@ -197,22 +198,22 @@ impl Repairer {
         });
     }
 
-    /// Takes the news that the leader's snapshot fits only in the place of this member's store.
+    /// Reports that the leader's snapshot fits on the disk only if this member's store is deleted.
     pub fn report_stale(&self) {
         let text = "the member needs a snapshot, and its disk has no room for two stores";
         self.report(Damage { is_stale: true, ..Damage::new(Fault::Store, text) });
     }
 
-    /// Tells whether the running member waits for a repair only because of such a snapshot.
+    /// Returns whether the running member awaits a repair only to make space for a snapshot.
     pub fn is_stale(&self) -> bool {
         self.0.found.borrow().as_ref().is_some_and(|damage| damage.is_stale)
     }
 
-    /// Runs work on the files of the closed member, on a thread that may block. Damage at which an
-    /// engine panics returns as an error, if the member could be repaired.
+    /// Runs blocking work on the files of the closed member. If the member is repairable, an engine
+    /// panic caused by damage is returned as an error.
     ///
     /// # Errors
-    /// Those of the work.
+    /// An error of `work`, or its panic.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Report> + Send + 'static,
@@ -239,17 +240,18 @@ impl Repairer {
     /// Records the damage that has caused a crash. Returns whether a restart repairs the member.
     pub(super) fn prepare_restart(&self, panic: &Panic) -> bool {
         let Some(fault) = self.fault_of(panic) else {
-            // The next start mends these without a repair.
+            // The next startup recovers from these causes without a repair.
             let is_mended = matches!(panic.cause, Cause::FileLost | Cause::RecordLost);
             return is_mended && self.is_possible(Fault::Store);
         };
         let damage = Damage::new(fault, &panic.text);
-        // A repair that meets damage counts, or a disk that damages all it writes would loop.
+        // Count an interrupted repair, or a disk that corrupts all writes would repair forever.
         let is_counted = || self.unfinished().is_none() || self.finish_entry().is_ok();
         self.is_possible(fault) && is_counted() && self.write_pending(damage, None).is_ok()
     }
 
-    /// Returns the part that has lost data in a panic. A failed write loses none.
+    /// Returns whether a panic means data loss in the store or in the log. A failed write loses
+    /// none.
     fn fault_of(&self, panic: &Panic) -> Option<Fault> {
         let place = match &panic.cause {
             Cause::EntriesLost => return Some(Fault::Log),
@@ -280,7 +282,8 @@ impl Repairer {
         }
     }
 
-    /// Returns the result of [`Repairer::closed`], if the member has been closed.
+    /// Returns the result of [`Repairer::closed`] without waiting, or `None` if the member is not
+    /// closed.
     pub fn closed_as(&self) -> Option<Option<Identity>> {
         *self.0.closed.borrow()
     }
@@ -302,7 +305,7 @@ impl Repairer {
         self.0.is_removed.load(Ordering::SeqCst)
     }
 
-    /// Reports the reason for a wait, and pauses before the next attempt.
+    /// Logs the reason for waiting unless it was just logged, and sleeps before the next attempt.
     pub async fn pause(&self, waiter: Waiter, reason: String, hint: &str) {
         let (clock, is_member) = (self.host().clock(), waiter == Waiter::Member);
         let is_logged = |(last, advice, at): &(String, String, Duration)| {
@@ -320,7 +323,7 @@ impl Repairer {
         self.0.wait.lock().take();
     }
 
-    /// Returns the reason for which the repair waits, and the advice.
+    /// Returns why the repair is waiting, and the advice for the operator.
     pub fn obstacle(&self) -> Option<(String, String)> {
         self.0.wait.lock().clone().map(|(reason, hint, _)| (reason, hint))
     }
@@ -353,7 +356,7 @@ impl Repairer {
         entries.last().filter(|entry| entry.ended.is_none()).map(|entry| entry.damage.clone())
     }
 
-    /// Describes the repair of the closed member.
+    /// Returns a report for the operator on the progress of the closed member's repair.
     pub fn progress(&self) -> Report {
         if let Some((reason, hint)) = self.obstacle() {
             return Kind::REPAIR_DUE.report("the member waits for a repair", hint).because(reason);
@@ -386,7 +389,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// Moves the damaged files of the repair that has begun aside, and records their place.
+    /// Moves aside the damaged files of the current repair, and records their new directory.
     pub(super) fn set_aside(&self, files: Files) -> Result<(), Report> {
         let began = self.0.entries.lock().last().map(|it| it.began);
         let kept = self.host().set_aside(files, began.unwrap_or_default())?;
@@ -394,8 +397,8 @@ impl Repairer {
         self.update(|all| all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept)))
     }
 
-    /// Creates the successor of a replaced member. Its id is recorded first: if the successor loses
-    /// its log too, the leader refuses a claim with the id of the predecessor.
+    /// Creates the successor of a replaced member. The new ID is saved first: if the successor also
+    /// loses its log, the leader would refuse a request with the predecessor's ID.
     pub(super) fn create(&self, successor: Identity) -> Result<(), Report> {
         let known = self.known().filter(|known| known.identity().cluster == successor.cluster);
         if let Some(known) = known.map(|known| known.with_successor(successor.member)) {
@@ -417,7 +420,7 @@ impl Repairer {
         Ok(())
     }
 
-    /// Ends the record of the repair that has begun, and returns it.
+    /// Marks the current repair as ended in the history, and returns its record.
     fn finish_entry(&self) -> Result<Option<Entry>, Report> {
         let mut finished = None;
         self.update(|entries| {
@@ -430,7 +433,8 @@ impl Repairer {
         Ok(finished)
     }
 
-    /// Forgets a repair that the operator has overtaken: the member has opened without it.
+    /// Forgets an unfinished repair that is no longer needed, as when the operator restored the
+    /// files.
     pub(super) fn abandon(&self) -> Result<(), Report> {
         if self.unfinished().is_some() {
             self.update(|entries| drop(entries.pop()))?;

@@ -18,15 +18,16 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::log::MemberPromote;
 use kat_proto::report::Report;
 
-/// How often the members are recorded without a change.
+/// How often the saved member list is refreshed when the membership has not changed.
 const RECORD_EVERY: Duration = Duration::from_secs(60);
-/// How often a learner looks for its client URLs: new attributes are no change of members.
+/// How often a learner polls for its published client URLs. Publishing them does not count as a
+/// membership change, so there is no notification.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(20);
-/// How long one attempt at the promotion may take.
+/// The timeout for one attempt of a learner to promote itself.
 const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Announces that the member is open. Call it before the member serves its peers, and after it has
-/// read its last scrub: a failed repair adds its damage to the findings.
+/// Announces that the member is open. Call this before the member serves its peers, and after it
+/// has loaded its last scrub outcome, because a failed repair adds its damage to the findings.
 pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     network.beacon().set(State::Serving);
     called::watch(repairer, network, replica);
@@ -36,13 +37,13 @@ pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     }
 }
 
-/// Runs the tasks. It never returns.
+/// Runs the repair tasks of a running member. Never returns.
 pub async fn run(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     let promotion = promote(repairer, network, replica);
     tokio::join!(record_peers(repairer, replica), take_findings(repairer, replica), promotion);
 }
 
-/// Acts on the findings that no scrub has made.
+/// Acts on damage and forked histories that were found outside a scrub.
 async fn take_findings(repairer: &Repairer, replica: &Replica) {
     loop {
         replica.next_finding().await;
@@ -59,13 +60,13 @@ async fn take_findings(repairer: &Repairer, replica: &Replica) {
     }
 }
 
-/// Keeps the file with the members equal to the store.
+/// Keeps the saved member list in sync with the member list in the store.
 async fn record_peers(repairer: &Repairer, replica: &Replica) {
     let (host, mut has_failed) = (repairer.host(), false);
     loop {
         let (members, known) = (replica.reader().members(), Known::of(replica));
-        // Without the file, a start would ask the members that the flags name. That is wrong for
-        // a member that is alone by now; during a migration, those members refuse anyway.
+        // Without the file, a startup would query the members that the flags name. That is wrong
+        // for a member that is now alone. During a migration, those members refuse anyway.
         let names_others = !known.is_compatible && !repairer.peer_urls().is_empty();
         let is_needed = host.exists(Place::Peers) || known.can_repair() || names_others;
         let is_new = !members.is_empty()
@@ -79,7 +80,7 @@ async fn record_peers(repairer: &Repairer, replica: &Replica) {
                 tracing::warn!(why, "{what}");
             }
         }
-        // The end of a migration changes no member.
+        // The end of a migration is not a membership change, so it has to be polled for.
         let limit = if replica.reader().is_compatible() { 4 * ASK_EVERY } else { RECORD_EVERY };
         if host.clock().timeout(limit, replica.members_changed(&members)).await == Some(None) {
             return;
@@ -99,7 +100,7 @@ async fn promote(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     let (own, beacon, clock) = (replica.identity().member, network.beacon(), network.clock());
     let is_catching_up = is_catching_up(repairer, replica);
     if is_catching_up {
-        // No running member closes for a repair meanwhile.
+        // Announcing `Waiting` keeps running members from closing for a repair meanwhile.
         beacon.set(State::Waiting);
     }
     loop {
@@ -109,7 +110,7 @@ async fn promote(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
                 let Some(_changed) = replica.members_changed(&members).await else { return };
             }
             Some(row) if !row.is_learner => break,
-            // The leader hands out an id again until its client URLs are published.
+            // Wait: the leader may give out this ID again until its client URLs are published.
             Some(row) if row.client_ur_ls.is_empty() => clock.sleep(PUBLISHED_EVERY).await,
             Some(_) if is_to_vote(own, &replica.reader().removed_members()) => {
                 clock.timeout(PROMOTE_WITHIN, try_promote(clock, replica, own)).await;
@@ -122,7 +123,7 @@ async fn promote(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     }
 }
 
-/// One more voter that runs and has caught up never costs the quorum.
+/// Makes one attempt to promote this learner. A running, caught-up voter never costs the quorum.
 async fn try_promote(clock: &dyn Clock, replica: &Replica, own: MemberId) {
     let request = Request::MemberPromote(MemberPromote { member: own.0 });
     if replica.linearize().await.is_ok()

@@ -5,36 +5,37 @@ use std::str::FromStr;
 
 use crate::beacon::Bootstrapped;
 
-/// The damage that a member repairs by itself. Each level includes the one before it.
+/// The setting for which damage a member repairs by itself. Each level includes the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Repair {
-    /// None: a damaged member stops, and waits for the operator.
+    /// No repairs: a damaged member stops, and waits for the operator.
     Off,
-    /// A damaged store is fetched from another member. The member keeps its id.
+    /// A damaged store is replaced with a copy from another member. The member keeps its ID.
     #[default]
     Store,
     /// After the loss of its raft log or its directory, the member rejoins under a new id.
     Replace,
 }
 
-/// The facts of one start of a member.
+/// The settings and flags of a member's process that its repairs depend on.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// The damage that it repairs.
+    /// The kinds of damage that the member repairs by itself.
     pub setting: Repair,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its advertised peer URLs.
+    /// The member's advertised peer URLs.
     pub peer_urls: Vec<String>,
     /// Peer URLs from the flags, for a member that has not recorded its peers.
     pub named_urls: Vec<String>,
-    /// Whether it is started with `--force-new-cluster`.
+    /// Whether the member was started with `--force-new-cluster`.
     pub is_forced: bool,
-    /// Whether it waits for the other members without a limit: systemd does not start a service
-    /// again that has refused to start.
+    /// Whether the member runs as a service, and so waits for the other members indefinitely:
+    /// systemd does not restart a service that has refused to start.
     pub is_service: bool,
-    /// The facts for a call of an old cluster.
+    /// The facts about the bootstrap that decide whether a call from an old cluster stops the
+    /// member.
     pub bootstrapped: Bootstrapped,
 }
 

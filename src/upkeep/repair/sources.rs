@@ -15,11 +15,11 @@ use crate::turns::{Obstacle, State, View};
 use kat_core::replica::Engines;
 use kat_core::replica::repair::{Fetched, Intact};
 
-/// How long a member may take to name its cluster.
+/// The timeout for a peer to report its cluster ID, when looking for members of another cluster.
 const STRANGER_WITHIN: Duration = Duration::from_secs(1);
-/// Transfers that may fail before the member refuses to start.
+/// The number of failed store transfers after which the member refuses to start.
 const FAILURES_MAX: usize = 6;
-/// The pause after the first failure, and the limit up to which it doubles.
+/// The backoff after the first failed transfer. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -28,11 +28,11 @@ pub(super) struct Sources<'a> {
     repairer: &'a Repairer,
     network: &'a dyn Network,
     log: Intact,
-    /// Whether the member waits and retries without a limit.
+    /// Whether the member waits and retries indefinitely.
     waits: bool,
-    /// The newest list of members that is known.
+    /// The newest known member list.
     known: Option<Known>,
-    /// The sources at the last turn, the best first.
+    /// The members that could send a store when this member last got the turn, the best first.
     found: Vec<Surveyed>,
 }
 
@@ -47,7 +47,7 @@ impl<'a> Sources<'a> {
         Sources { repairer, network, log, waits, known, found: Vec::new() }
     }
 
-    /// Waits until this member has the turn, and a source.
+    /// Waits until it is this member's turn to repair, and another member can send its store.
     pub(super) async fn await_turn(&mut self) -> Result<(), Declined> {
         let (beacon, own) = (self.network.beacon(), self.log.identity.member);
         let clock = self.network.clock();
@@ -80,7 +80,7 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Returns an obstacle in words, and the step that removes it.
+    /// Returns a description of an obstacle, and advice for the operator on removing it.
     async fn explain(&self, obstacle: Obstacle) -> (String, &'static str) {
         let hint = match obstacle {
             Obstacle::NoMajority { .. } => {
@@ -122,7 +122,7 @@ impl<'a> Sources<'a> {
         self.known.as_ref().map_or_else(|| self.repairer.peer_urls(), Known::peer_urls)
     }
 
-    /// Asks the other members once.
+    /// Queries the other members once. Returns those that can send a store, or the obstacle.
     async fn ask(&mut self) -> Result<Result<Vec<Surveyed>, Obstacle>, Declined> {
         let Intact { identity, history, cut, .. } = self.log;
         let urls = self.peer_urls();
@@ -130,7 +130,8 @@ impl<'a> Sources<'a> {
         let answers = survey(self.network, identity, history, &asked).await;
         let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
         if let Some(newest) = lists.max_by_key(|it| it.peer.applied) {
-            // The list at `cut` had this member, so a later list without it shows a removal.
+            // The member list at index `cut` had this member, so a later list without it is a
+            // removal.
             if newest.members.iter().all(|member| member.id != identity.member.0) {
                 let why = format!("member {} does not list this one any more", newest.peer.id);
                 return Err(self.repairer.on_removed(why));
@@ -142,7 +143,7 @@ impl<'a> Sources<'a> {
         let sources = View { own: identity.member, voters: &voters, peers: &peers }.sources(cut);
         let answer = |id| answers.iter().find(|it| it.peer.id == id).cloned();
         Ok(match sources {
-            // Only the flags name the others.
+            // No member list is known, so count the members that the flags name.
             Err(Obstacle::NoMajority { voters: 0, .. }) => {
                 Err(Obstacle::NoMajority { answering: 1, voters: urls.len() + 1 })
             }
@@ -150,7 +151,8 @@ impl<'a> Sources<'a> {
         })
     }
 
-    /// Imports a store into the next generation. The member has the turn.
+    /// Fetches a store into the next generation, with retries. The member must hold the repair
+    /// turn.
     pub(super) async fn fetch(&mut self, engines: &Engines) -> Result<Fetched, Declined> {
         let (mut failures, mut pause) = (0, PAUSE_MIN);
         loop {

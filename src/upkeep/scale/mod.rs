@@ -1,4 +1,4 @@
-//! Makes the members follow the size of their StatefulSet, without an operator.
+//! Makes the membership follow the size (replica count) of its StatefulSet, without an operator.
 //!
 //! ```text
 //!   empty ─┬─ pod 0, and no pod or claim has data ─ bootstraps ─┬─ voter ─ above the size ─┐
@@ -7,19 +7,20 @@
 //! ```
 //!
 //! Only pod 0 bootstraps, and alone, so no race can make two clusters. `sizing.rs` has the leader's
-//! decisions, and `replacement.rs` takes the claims.
+//! decisions, and `replacement.rs` handles the join requests. A pod is "above the size" if its
+//! ordinal is at least the replica count.
 //!
 //! - An empty pod 0 bootstraps only if all pods answer that they are empty. It also checks that no
-//!   pod above the size has a bound claim, because the StatefulSet does not show an earlier, larger
-//!   size.
+//!   pod above the size has a bound PersistentVolumeClaim, because the StatefulSet does not show an
+//!   earlier, larger size.
 //! - A new cluster has one voter. On the way to three or more, the leader promotes the first two
 //!   learners together, because a cluster of two voters fails with either of them.
 //! - The leader reads the size once a second, and removes one member at a time. It also removes the
-//!   member of a pod that has died. A leader above the size hands over first.
+//!   member of a pod that has died. A leader above the size transfers leadership first.
 //! - A pod above the size stops serving clients, but votes until a leader confirms its removal. The
 //!   remaining voters may not know yet that the removal is committed.
-//! - A pod that stays delays its stop while a removal is due, or while the other voters are no
-//!   connected quorum. A roll-out of Kubernetes waits for neither condition.
+//! - A pod within the size delays its shutdown while a removal is due, or while the other voters
+//!   are not a connected quorum. A Kubernetes rollout waits for neither condition.
 //! - No member is added or removed for the size while the size is 0, the API does not answer, or
 //!   the StatefulSet is deleted.
 //! - A pod that returns after its removal sets the old files aside, and joins under a new id.

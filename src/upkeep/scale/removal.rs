@@ -17,7 +17,8 @@ use kat_core::replica::{Identity, Replica};
 use kat_proto::ids::MemberId;
 use kat_proto::report::{Kind, Report};
 
-/// How often the raft leader reads the size, and another member checks that it is still one.
+/// How often the raft leader reads the replica count, and a follower checks that it is still a
+/// member.
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The contents of [`Place::Removed`]. Every later release must read them.
@@ -27,14 +28,15 @@ pub(super) struct Removed {
     pub(super) member: u64,
 }
 
-/// Records a removal, and returns the reason for which the member stops.
+/// Records on disk that this pod's member was removed, and returns the report with which it stops.
 pub fn on_removed(repairer: &Repairer, Identity { cluster, member }: Identity) -> Report {
     tracing::info!(event = "member_left", %member, "the cluster has removed this pod's member");
     let removed = Removed { cluster: cluster.0, member: member.0 };
     repairer.host().write(Place::Removed, &removed).err().unwrap_or_else(restart)
 }
 
-/// Does the same if a damaged member was not repaired because of its removal.
+/// Calls `on_removed` if a repair was declined because the member was removed. Otherwise returns
+/// `refusal`.
 pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
     let removed = repairer.recorded().filter(|_| repairer.is_removed());
     removed.map_or(refusal, |(identity, _)| on_removed(repairer, identity))
@@ -45,8 +47,9 @@ pub(super) fn restart() -> Report {
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
 
-/// Tells whether a raft leader among the pods below a size, or at these URLs, has applied the
-/// removal of a member. Its own store is no evidence: until then, the others may need its vote.
+/// Returns whether a raft leader, among the pods below `size` or at `urls`, has applied this
+/// member's removal. The member's own store is no evidence: until then, the others may need its
+/// vote.
 pub async fn is_removed(
     set: &StatefulSet,
     network: &dyn Network,
@@ -66,7 +69,7 @@ pub async fn is_removed(
     replacement::claim(network, &claim, Some(own.cluster), leader).await == Decision::Removed
 }
 
-/// Does the same for a running member, which knows the URLs of the others.
+/// Calls `is_removed` for a running member, with the peer URLs from its member list.
 pub(super) async fn is_replica_removed(
     set: &StatefulSet,
     size: Option<usize>,
@@ -77,8 +80,8 @@ pub(super) async fn is_replica_removed(
     Box::pin(is_removed(set, network, replica.identity(), peers)).await
 }
 
-/// Returns when a raft leader confirms the removal of a member, even if that member has a quorum.
-/// The members that `--force-new-cluster` has removed together have one among themselves.
+/// Waits until a raft leader confirms this member's removal, even if this member sees a quorum. The
+/// members that `--force-new-cluster` has removed together have a quorum among themselves.
 pub async fn await_removal(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
     while !is_replica_removed(set, set.size().await.ok(), network, replica).await {
         network.clock().sleep(CHECK_EVERY).await;
@@ -95,7 +98,7 @@ pub(super) fn is_leader(other: &Surveyed) -> bool {
     other.peer.leader == Some(other.peer.id)
 }
 
-/// Tells whether any of these members lists one; `None` if none has a list.
+/// Returns whether any of `others` has `member` in its member list, or `None` if none has a list.
 pub(super) fn is_listed<'a>(
     others: impl IntoIterator<Item = &'a Surveyed>,
     member: MemberId,

@@ -18,10 +18,11 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_proto::report::{Kind, Report};
 
-/// How long a change of members may wait for the log. Its evidence is too old after that.
+/// The timeout for a membership change to be applied. The health checks are too old after that.
 const CHANGE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Follows the size, until the member is removed or outdated. The caller then stops it.
+/// Follows the StatefulSet's replica count, until the member is removed or its volume proves
+/// outdated. The caller then stops the member.
 pub async fn run(
     set: &StatefulSet,
     repairer: &Repairer,
@@ -55,7 +56,8 @@ pub async fn run(
     }
 }
 
-/// Checks the volume of a lone voter before it serves clients. [`run`] repeats that later.
+/// Checks that a lone voter's volume is not outdated, before it serves clients. [`run`] repeats the
+/// check later.
 ///
 /// # Errors
 /// The other pods have a cluster that this volume does not know.
@@ -70,7 +72,7 @@ pub async fn check_start(
     Box::pin(check_not_outdated(set, set.size().await.ok(), network, replica)).await
 }
 
-/// Takes all steps towards the size that are safe now, as the raft leader.
+/// Makes all membership changes towards the replica count that are safe now, as the raft leader.
 async fn resize(
     set: &StatefulSet,
     size: Result<usize, Unread>,
@@ -108,8 +110,8 @@ async fn resize(
     Ok(())
 }
 
-/// Returns the members that answer now, follow this one, have what it has applied, and are under
-/// no suspicion. Stock etcd does not say that, and never counts.
+/// Returns the members that answer now, follow this leader, have reached its applied index, and are
+/// not suspected of damage. Stock etcd does not report that, and never counts.
 async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
     let (own, applied) = (replica.identity(), replica.status().applied);
     network.clock().sleep(LAG).await;
@@ -127,8 +129,8 @@ async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId>
     healthy.filter(|id| !is_corrupt(id)).collect()
 }
 
-/// Checks, as the raft leader, that the pods which are no members have no cluster with this one's
-/// ids. They have if its volume was rolled back to a time before they joined.
+/// Checks, as the raft leader, that the pods outside its member list do not run a cluster with the
+/// same ID. They do if the leader's volume was rolled back to a time before they joined.
 async fn check_not_outdated(
     set: &StatefulSet,
     size: Option<usize>,
@@ -157,7 +159,7 @@ async fn check_not_outdated(
     Err(Kind::EXCLUDED.report(what, fix).because(why))
 }
 
-/// Checks whether the size is the reason for which a member reaches no raft leader.
+/// Checks whether too low a replica count is the reason why this member reaches no raft leader.
 async fn check_size(set: &StatefulSet, replica: &Replica, size: Option<usize>) -> Result<(), Wait> {
     let (Some(size), members) = (size, replica.reader().members()) else { return Ok(()) };
     if members.is_empty() && replica.status().leader.is_none() {
@@ -166,8 +168,8 @@ async fn check_size(set: &StatefulSet, replica: &Replica, size: Option<usize>) -
     view(set, size, replica, &members, &[]).check_size()
 }
 
-/// Promotes a learner that has caught up, while stock etcd may lead. That takes one learner at a
-/// time, so a second voter waits until the third pod is there to follow at once.
+/// Promotes this learner once it has caught up, during a migration, when stock etcd may lead. etcd
+/// allows one learner at a time, so a second voter waits until the third pod is ready to follow.
 async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
     let (own, reader) = (replica.identity().member, replica.reader());
     let is_ready = |it: &Member| it.id == own.0 && it.is_learner && !it.client_ur_ls.is_empty();
@@ -189,8 +191,8 @@ fn promotion(member: MemberId) -> Request {
     Request::MemberPromote(MemberPromote { member: member.0 })
 }
 
-/// Changes the members unless another change of voters comes first, and tells whether that is known
-/// to be done.
+/// Proposes a membership change, which fails if another change of voters comes first. Returns
+/// whether the change is known to have been applied.
 async fn change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
     let (agent, seen) = (Caller::agent(), replica.reader().members());
     let changing = replica.change_members_from(&agent, request, &seen);

@@ -20,26 +20,26 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::Report;
 
-/// The pause before a pod that waits asks again.
+/// The interval at which a waiting pod polls the other pods.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 const NOT_ADMITTED: &str = "this pod has no data, and is not admitted yet";
 
-/// The way in which a pod without data gets its member.
+/// How a pod without data becomes a member.
 #[derive(Debug)]
 pub enum Beginning {
-    /// It bootstraps a cluster of one.
+    /// The pod bootstraps a single-member cluster.
     Bootstrap,
-    /// It begins as this member, with an empty log.
+    /// The pod starts as the member with these IDs, with an empty log.
     Join(Identity),
-    /// It adds itself through etcd's API of these members, whose migration is not finished.
+    /// The pod adds itself through the etcd API of these members, whose migration is not finished.
     Compatible(ClusterId, Vec<Member>),
 }
 
-/// Waits until a pod without data may begin.
+/// Waits until a pod without data may bootstrap or join, and returns which.
 ///
 /// # Errors
-/// Its disk cannot hold a member, or has one by now.
+/// The pod's disk cannot hold a member, or a member's files have appeared on it.
 pub async fn begin(
     set: &StatefulSet,
     repairer: &Repairer,
@@ -62,17 +62,17 @@ pub async fn begin(
     }
 }
 
-/// Reports the reason for a wait, and pauses before the next attempt.
+/// Logs the reason for waiting, and sleeps before the next attempt.
 pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: Wait) {
     set.report(network.clock(), Some(wait));
     network.clock().sleep(ASK_EVERY).await;
 }
 
 /// Checks that a pod may take over its volume from etcd although no other member serves: a majority
-/// of the voters must be pods of kat that wait too.
+/// of the voters must be kat pods that are also waiting.
 ///
 /// # Errors
-/// Too few of them answer.
+/// Too few voters answer.
 pub async fn check_takeover(
     set: &StatefulSet,
     network: &dyn Network,
@@ -89,7 +89,7 @@ pub async fn check_takeover(
     Err(Wait::new(reason, hint))
 }
 
-/// Returns the size, and the member with the newest list among the pods and the callers.
+/// Returns the replica count, and the peer URL and answer of the pod with the newest member list.
 async fn find_cluster(
     set: &StatefulSet,
     network: &dyn Network,
@@ -108,7 +108,7 @@ fn known_urls(set: &StatefulSet, network: &dyn Network, size: usize) -> Vec<Stri
     set.other_urls(size).into_iter().chain(callers).collect()
 }
 
-/// Asks the raft leader of a cluster for an id.
+/// Requests a member ID from the cluster's raft leader. The inner error means to wait and retry.
 async fn join(
     set: &StatefulSet,
     repairer: &Repairer,
@@ -193,8 +193,8 @@ async fn check_bootstrap(
     Err(Wait::new(format!("no cluster begins while {} may have data", unsure.join(", ")), hint))
 }
 
-/// Sets the files of a removed member aside, once its pod is wanted and its cluster serves. It
-/// returns without an error only if that cluster lists the member after all.
+/// Moves a removed member's files aside, once the replica count includes its pod and its cluster
+/// serves. Returns `Ok` only if no removal is recorded, or the cluster lists the member after all.
 ///
 /// # Errors
 /// The process has to start again, or the files cannot be moved.
@@ -236,7 +236,7 @@ async fn ask_whether_listed(
     Err(Wait::new(reason, "see the logs of the other pods. To give up this data, delete the claim"))
 }
 
-/// Moves the files of a removed member aside, and returns the reason for which the process ends.
+/// Moves a removed member's files aside, and returns the report with which the process exits.
 async fn set_aside(repairer: &Repairer) -> Report {
     let host = Arc::clone(repairer.host());
     if let Err(report) = repairer.blocking(move || host.keep_removed_member()).await {

@@ -1,4 +1,4 @@
-//! The wait of a pod that is asked to stop, while its cluster needs it.
+//! Delays the shutdown of a pod while its cluster needs it.
 
 use std::time::Duration;
 
@@ -11,18 +11,19 @@ use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_proto::ids::MemberId;
 
-/// How long a pod that stays delays its stop for the others. CoreDNS keeps an address for 30 s.
+/// The longest that a pod within the replica count delays its shutdown for the other members.
+/// CoreDNS caches an address for 30 s.
 const DELAY_MAX: Duration = Duration::from_secs(40);
-/// How long a pod that may be above the size waits for its removal. The process has two minutes for
-/// its stop.
+/// How long a pod that a scale-down may exclude waits for its member's removal. The process has two
+/// minutes to shut down.
 const REMOVAL_WITHIN: Duration = Duration::from_secs(100);
-/// How long a pod waits for its first answer from the API, if it cannot be removed anyway: it is
-/// the first one, there is no raft leader, or the members may not read the size.
+/// How long a stopping pod waits for a first answer from Kubernetes' API, if it cannot be removed
+/// anyway: it is pod 0, there is no raft leader, or the members may not read the replica count.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
-/// votes until its removal ends it: the others may need it for their quorum. Any other pod
-/// keeps serving for a limited time, while the cluster needs it.
+/// Waits until a pod that was asked to stop may do so. A pod that the replica count excludes calls
+/// `on_surplus`, and votes until it is removed: the others may need it for their quorum. Any other
+/// pod keeps serving for a limited time, while the cluster needs it.
 pub async fn await_stop(
     set: &StatefulSet,
     network: &dyn Network,
@@ -47,7 +48,8 @@ pub async fn await_stop(
         let may_leave = set.own != 0 && clock.now() - led < SILENCE_MAX && waited < REMOVAL_WITHIN;
         let (event, text) = match size {
             None if may_leave && !is_denied => {
-                // The grace period may end first, and then no election should follow.
+                // The grace period may end first, and killing this pod should not cause an
+                // election.
                 if SILENCE_MAX <= waited && !has_handed_over {
                     has_handed_over = hand_over_to_first(set, network, replica);
                 }
@@ -78,7 +80,7 @@ pub async fn await_stop(
     }
 }
 
-/// Lets the first pod lead, if this one does. Returns whether that has begun.
+/// Transfers leadership to pod 0, if this member leads. Returns whether the transfer has begun.
 fn hand_over_to_first(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> bool {
     let members = replica.reader().members();
     let first = members.iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(0) && !it.is_learner);
@@ -86,8 +88,8 @@ fn hand_over_to_first(set: &StatefulSet, network: &dyn Network, replica: &Replic
     heir.filter(|_| replica.status().is_leader).map(|heir| replica.transfer_leader(heir)).is_some()
 }
 
-/// Tells whether a removal is due, or the other voters are no connected quorum although they could
-/// be. A roll-out waits for neither: it may come with a scale-down, and outrun the DNS caches.
+/// Returns whether a removal is due, or the other voters could be a connected quorum but are not. A
+/// rollout waits for neither: it may come with a scale-down, and outrun the DNS caches.
 async fn is_needed(
     set: &StatefulSet,
     size: usize,
@@ -102,7 +104,7 @@ async fn is_needed(
         return false;
     }
     let mut others = survey(network, own, replica.history(), &other_urls(replica)).await;
-    // Stock etcd names neither itself nor its connections.
+    // Stock etcd reports neither its member ID nor its connections.
     if others.iter().any(|other| other.peer.state == State::Migrating && other.links.is_none()) {
         return false;
     }

@@ -6,11 +6,11 @@
 //!   record, status, metrics, repair ◀── verdict ◀── the digests of its peers at that mark
 //! ```
 //!
-//! - A mark starts a scrub on every member. Without one (alone, without a quorum, or in a
-//!   migration, which has its own comparison) a member only reads its files.
-//! - Each member judges only itself. It differs if a majority of the voters agrees on something
-//!   else.
-//! - A peer that does not scrub, such as kat 0.2.0, is asked for HashKV and nothing else.
+//! - A mark is a raft entry that starts a scrub on every member. Without a mark (alone, without a
+//!   quorum, or in a migration, which has its own comparison) a member only reads its files.
+//! - Each member judges only itself. Its store differs if a majority of the voters agrees on other
+//!   checksums.
+//! - A peer that does not scrub, such as kat 0.2.0, is only queried for HashKV.
 //!
 //! A finding survives a restart. It ends when a scrub finds the member intact, or when the member
 //! receives a new store. A member that differs from the majority fails its readiness probes, but

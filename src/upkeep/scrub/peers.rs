@@ -1,4 +1,4 @@
-//! Collects the digests that the peers have computed at a mark.
+//! Collects the checksums that the peers have computed at a scrub's mark in the raft log.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use kat_core::store::Digest;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
 
-/// The query for a digest. Its argument is the index of the mark.
+/// The name of the query for a peer's scrub checksums. Its argument is the log index of the mark.
 pub const DIGEST_QUERY: &str = "scrub-digest";
 
-/// How long a peer may be unreachable, or behind the mark.
+/// How long a peer may be unreachable, or not have applied the scrub's mark, before it is skipped.
 const ABSENCE_MAX: Duration = Duration::from_secs(5);
-/// The first and the longest pause between two queries.
+/// The initial delay between two digest queries. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -27,11 +27,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub enum Response {
     /// The checksums of the peer.
     Digest(Digest),
-    /// The peer is still reading.
+    /// The peer is still computing its checksums.
     Pending,
-    /// The peer has not applied the mark.
+    /// The peer has not yet applied the scrub's mark.
     Behind,
-    /// The peer is damaged, or has missed the mark by a restart or a snapshot.
+    /// The peer is damaged, or has missed the mark because of a restart or a snapshot.
     Missing,
 }
 
@@ -40,7 +40,8 @@ pub(super) fn name(member: &Member) -> String {
     if member.name.is_empty() { MemberId(member.id).to_string() } else { member.name.clone() }
 }
 
-/// Waits for the digest of a peer for as long as that peer reads.
+/// Polls a peer for its digest at the mark, for as long as the peer is still computing it. Falls
+/// back to HashKV if the peer does not scrub.
 ///
 /// # Errors
 /// The reason why the peer has no digest.

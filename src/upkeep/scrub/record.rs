@@ -16,28 +16,28 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
-    /// The time of its beginning.
+    /// The time at which the scrub began.
     pub began: Timestamp,
-    /// The time of its end.
+    /// The time at which the scrub ended.
     pub ended: Timestamp,
-    /// The bytes that it has read.
+    /// The number of bytes that the scrub read.
     pub bytes: u64,
-    /// The names of the peers whose stores were compared with this one.
+    /// The names of the peers whose stores were compared with this member's store.
     pub compared_with: Vec<String>,
-    /// Everything that was not as it should be.
+    /// All problems that the scrub found.
     pub findings: Vec<Finding>,
 }
 
-/// One thing that a scrub has found.
+/// One problem that a scrub has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The kind.
+    /// The kind of problem.
     pub kind: FindingKind,
-    /// The details, in words.
+    /// A description for the operator.
     pub text: String,
 }
 
-/// The kinds of [`Finding`], the gravest first.
+/// The kinds of [`Finding`], the most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum FindingKind {
@@ -47,9 +47,9 @@ pub enum FindingKind {
     DamagedLog,
     /// The store differs from that of an agreeing majority.
     Differs,
-    /// The store differs from another one, and no majority agrees.
+    /// The store differs from another member's store, and no majority agrees.
     Disputed,
-    /// A peer that does not scrub differs from the majority.
+    /// A peer that does not run scrubs has keys that differ from the majority's.
     PeerDiffers,
     /// Files were not read, or the keys were not hashed.
     Incomplete,
@@ -66,7 +66,7 @@ impl FindingKind {
         self <= FindingKind::Differs
     }
 
-    /// Returns a few words for a table.
+    /// Returns a short label for status tables.
     pub fn label(self) -> &'static str {
         match self {
             FindingKind::DamagedStore => "damaged store",
@@ -86,17 +86,17 @@ impl FindingKind {
 }
 
 impl Outcome {
-    /// Returns the gravest finding.
+    /// Returns the most severe finding.
     pub fn gravest(&self) -> Option<&Finding> {
         self.findings.iter().min_by_key(|finding| finding.kind)
     }
 
-    /// Returns a few words for the gravest finding.
+    /// Returns the label of the most severe finding, or "ok".
     pub fn label(&self) -> &'static str {
         self.gravest().map_or("ok", |finding| finding.kind.label())
     }
 
-    /// Returns the gravest finding if it is damage.
+    /// Returns the most severe finding, if it means that this member's data is wrong.
     pub fn damage(&self) -> Option<&Finding> {
         self.gravest().filter(|finding| finding.kind.is_damage())
     }
@@ -113,10 +113,10 @@ impl Outcome {
     }
 }
 
-/// The last outcome of a member.
+/// The contents of the file that keeps a member's last scrub outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// The ids of the cluster and the member: a restore may leave the file of an earlier one.
+    /// The cluster and member IDs. A restore may leave the file of an earlier member behind.
     pub(super) owner: (u64, u64),
     /// The generation of the store that was read.
     pub(super) generation: u64,

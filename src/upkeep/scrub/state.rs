@@ -18,28 +18,29 @@ use kat_core::store::Digest;
 use kat_proto::ids::LogIndex;
 use kat_proto::units::duration;
 
-/// The query that starts and follows a scrub: [`Arguments`] to [`Standing`].
+/// The name of the query that starts a scrub or polls its progress. It takes [`Arguments`], and
+/// returns a [`Standing`].
 pub const QUERY: &str = "scrub";
 
-/// Digests that are kept for slower peers. A further one replaces the oldest.
+/// How many digests are kept for slower peers to fetch. A further digest replaces the oldest.
 const DIGESTS_MAX: usize = 8;
 
 /// The arguments of [`QUERY`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
-    /// A time of each member's own clock, by its id in hex. The member scrubs unless a scrub has
-    /// begun since then, so a repeated query starts nothing more.
+    /// A time on each member's own clock, keyed by member ID in hex. The member starts a scrub
+    /// unless one has begun since that time, so repeating the query starts no further scrub.
     pub since: BTreeMap<String, Timestamp>,
 }
 
-/// The scrubs of one member.
+/// The scrub status of one member: the running scrub and the last outcome.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Standing {
-    /// The member's clock.
+    /// The current time on the member's clock.
     pub now: Timestamp,
-    /// The scrub that runs.
+    /// The progress of the running scrub, if any.
     pub running: Option<Running>,
     /// The last scrub that has ended.
     pub last: Option<Outcome>,
@@ -51,23 +52,23 @@ pub struct Standing {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Running {
-    /// The time of its beginning.
+    /// The time at which the scrub began.
     pub began: Timestamp,
-    /// The bytes that it has read.
+    /// The number of bytes read so far.
     pub done_bytes: u64,
-    /// An estimate of all that it reads.
+    /// An estimate of the total bytes that the scrub will read.
     pub total_bytes: u64,
 }
 
-/// The state that the task shares with its observers.
+/// The scrub state that a member's scrub task shares with queries, the status and the metrics.
 pub struct Scrubs {
     pub(super) host: Arc<dyn Host>,
     pub(super) replica: Replica,
     /// The bytes that the running scrub has read.
     pub(super) done: Arc<AtomicU64>,
-    /// Notified of a request.
+    /// Notified when a scrub is requested.
     pub(super) requested: Notify,
-    /// Notified of each query.
+    /// Notified on each status query.
     pub(super) observed: Notify,
     /// How often peers have fetched a digest since this member computed its last one.
     pub(super) fetched: watch::Sender<usize>,
@@ -79,12 +80,12 @@ struct Inner {
     running: Option<Running>,
     last: Option<Record>,
     is_requested: bool,
-    /// The digests of the last marks that were taken, the oldest first.
+    /// The digests at the most recent marks, by log index, the oldest first.
     digests: VecDeque<(LogIndex, Option<Digest>)>,
 }
 
 impl Scrubs {
-    /// Reads the last outcome, and has the member keep its marks. [`run`](super::run) takes them.
+    /// Loads the last outcome, and makes the replica keep scrub marks for [`run`](super::run).
     pub fn new(host: Arc<dyn Host>, replica: Replica) -> Scrubs {
         let is_own = |record: &Record| record.owner == owner(replica.identity());
         let last = host.read(Place::Scrub).filter(is_own);
@@ -119,7 +120,7 @@ impl Scrubs {
         digests.push_back((mark, digest));
     }
 
-    /// Takes the record of a scrub, which may be that of an earlier run of the member.
+    /// Adopts the outcome of a scrub, which may have been loaded from an earlier run of the member.
     pub(super) fn on_end(&self, record: Record) {
         let damage = record.outcome.damage().map(|finding| finding.text.clone());
         self.replica.set_known_damage(record.generation, damage);
@@ -145,9 +146,9 @@ impl Scrubs {
         self.standing()
     }
 
-    /// Answers a peer that asks for the digest at a mark.
+    /// Answers a peer's query for this member's digest at the mark with this log index.
     pub fn digest(&self, mark: LogIndex) -> Response {
-        // In this order: the applier keeps a mark before its entry counts as applied.
+        // Read in this order: the applier stores a mark before its entry counts as applied.
         let (applied, last_mark) = (self.replica.status().applied, self.replica.last_mark());
         match self.inner.lock().digests.iter().find(|(index, _)| *index >= mark) {
             Some((index, Some(digest))) if *index == mark => {
@@ -216,7 +217,7 @@ impl Standing {
         })
     }
 
-    /// Returns the text for the status; none before the first scrub.
+    /// Returns the scrub's line for the status output, or `None` before the first scrub.
     pub fn line(&self) -> Option<String> {
         if let Some(Running { done_bytes, total_bytes, .. }) = self.running {
             return Some(format!("running ({}%)", (done_bytes * 100 / total_bytes.max(1)).min(99)));

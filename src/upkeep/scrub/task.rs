@@ -20,14 +20,15 @@ use kat_core::replica::{Clock, Doubt, Scrubbed};
 use kat_core::store::{Digest, Mark};
 use kat_proto::report::Report;
 
-/// The time from the start of a member to its first scrub ever, and to one that is overdue.
+/// The delay from startup to a member's first scrub ever. `OVERDUE_AFTER` is the delay to a scrub
+/// that is overdue.
 const FIRST_AFTER: Duration = Duration::from_secs(600);
 const OVERDUE_AFTER: Duration = Duration::from_secs(60);
-/// How often an idle task looks at the clock.
+/// How often the idle task checks whether a scrub is due.
 const TICK: Duration = Duration::from_secs(5);
-/// Members propose a mark one after the other, this far apart, so that one mark serves all.
+/// The stagger between members' proposals of a scrub mark, so that one mark serves all members.
 const TURN: Duration = Duration::from_millis(500);
-/// How long a member that has finished reading waits for its peers, beside its own time.
+/// How long a member waits for its peers' digests, in addition to the time its own scrub took.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a repair waits for the peers to fetch this member's digest.
 const FETCHED_WITHIN: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub async fn run(state: &Scrubs, repairer: &Repairer, network: &dyn Network) {
 impl Task<'_> {
     async fn run(self) {
         let (replica, started) = (&self.state.replica, self.clock.now());
-        // The operator may have mended the files, or turned repairs on.
+        // The operator may have fixed the files, or turned repairs on.
         let mut is_recheck = replica.is_suspect();
         loop {
             let is_due = match self.state.last() {
@@ -59,7 +60,8 @@ impl Task<'_> {
                     is_due && self.clock.now() - started >= OVERDUE_AFTER
                 }
             };
-            // Damage that another read has found, and that stays, needs a record for the status.
+            // Damage that another read found, and that cannot be repaired, needs a scrub record so
+            // that the status shows it.
             is_recheck |= replica.known_damage().is_some()
                 && !self.repairer.is_possible(Fault::Store)
                 && self.state.last().is_none_or(|last| last.outcome.damage().is_none());
@@ -79,7 +81,8 @@ impl Task<'_> {
         }
     }
 
-    /// Waits for the mark of another member, or proposes one. A lone member needs none.
+    /// Waits for another member's scrub mark in the raft log, or proposes one. Returns `None` for a
+    /// lone member, which needs no mark.
     ///
     /// # Errors
     /// The reason why the stores cannot be compared.
@@ -136,7 +139,7 @@ impl Task<'_> {
             .await;
     }
 
-    /// Reads the member, and returns its digest at the mark.
+    /// Verifies this member's files, and returns its digest at the mark, if there is a mark.
     async fn read(&self, mark: Option<Mark>, outcome: &mut Outcome) -> Option<Digest> {
         let (Scrubs { host, replica, done, .. }, has_mark) = (self.state, mark.is_some());
         let scrubbed = host.scrub(replica.clone(), mark, Arc::clone(done)).await;
@@ -144,7 +147,7 @@ impl Task<'_> {
         scrubbed.digest
     }
 
-    /// Reads the member, and compares its digest with those of its peers.
+    /// Verifies this member's files, and compares its digest with the peers' digests.
     async fn compare(&self, mark: Mark, generation: u64, outcome: &mut Outcome) -> Verdict {
         let (replica, begin) = (&self.state.replica, self.clock.now());
         let (index, revision, mut peers) = (mark.index, mark.revision(), mark.members.clone());
@@ -157,14 +160,15 @@ impl Task<'_> {
         let mut asked: Vec<_> = peers.iter().map(ask).collect();
         let digest = tokio::select! {
             biased;
-            // A peer that only has HashKV must be asked before the next compaction.
+            // A peer that only has HashKV must be queried before the next compaction.
             never = join_all(&mut asked).then(|_| pending()) => never,
             digest = self.read(Some(mark), outcome) => digest,
         };
-        // Before a peer has the digest, and until the verdict: that peer may need a store.
+        // Mark the store as unconfirmed from before a peer gets the digest until the verdict: that
+        // peer may need a store for a repair.
         replica.set_doubt(generation, replica.doubt().or(Some(Doubt::Compared)));
         self.state.on_digest(index, digest);
-        // Also without a digest: a repair must not copy a store before the peers have checked it.
+        // Wait even without a digest: no repair may copy a store before the peers have checked it.
         self.clock.timeout(self.clock.now() - begin + PEERS_TIMEOUT, join_all(&mut asked)).await;
         let Some(digest) = digest else { return Verdict::default() };
         let mut witnesses = Vec::new();
@@ -189,7 +193,7 @@ impl Task<'_> {
         judge(&own, &witnesses, voters)
     }
 
-    /// Records and logs an outcome, and has damage repaired.
+    /// Saves and logs an outcome, and reports any damage to the repairer.
     async fn conclude(&self, record: Record) {
         let (copy, host) = (record.clone(), Arc::clone(&self.state.host));
         let written = self.state.host.blocking(move || host.write(Place::Scrub, &copy)).await;
@@ -223,7 +227,7 @@ impl Task<'_> {
     }
 }
 
-/// Returns the findings of the reads.
+/// Converts the result of reading a member's files into findings.
 fn findings(scrubbed: &Scrubbed, had_mark: bool) -> Vec<Finding> {
     let of = |flaw: &Option<Flaw>, damage: FindingKind| {
         Some(match flaw.as_ref()? {
@@ -242,7 +246,7 @@ fn findings(scrubbed: &Scrubbed, had_mark: bool) -> Vec<Finding> {
     findings.into_iter().flatten().collect()
 }
 
-/// Keeps the findings of the last outcome that a new scrub of the same store has not checked again.
+/// Carries over the last outcome's findings that the new scrub of the same store has not rechecked.
 fn keep_unrefuted(last: &Outcome, is_confirmed: bool, outcome: &mut Outcome) {
     let is_open = |finding: &&Finding| match finding.kind {
         kind if outcome.has(kind) => false,

@@ -4,7 +4,7 @@ use super::record::{Finding, FindingKind};
 use crate::hashes::majority;
 use kat_core::store::Digest;
 
-/// The digest of a member.
+/// One member's checksums in a scrub comparison, with its name and whether it votes.
 #[derive(Clone, Debug)]
 pub(super) struct Witness {
     pub(super) name: String,
@@ -14,22 +14,23 @@ pub(super) struct Witness {
     pub(super) scrubs: bool,
 }
 
-/// The result of a comparison.
+/// The result of comparing this member's checksums with its peers' checksums.
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     pub(super) findings: Vec<Finding>,
-    /// Whether a majority of the voters has the store of this member, as far as they can compare.
+    /// Whether a majority of the voters agrees with this member's store, as far as they can
+    /// compare.
     pub(super) is_confirmed: bool,
 }
 
 const KEYS: &str = "keys";
-/// Each member of etcd 3.4 salts passwords by itself, so clusters that began there have no majority
-/// for their hashes.
+/// The label of the checksum of password hashes. Each etcd 3.4 member salts passwords by itself, so
+/// clusters that began on 3.4 have no majority for this checksum.
 const PASSWORDS: &str = "passwords";
 const PARTS: [&str; 5] = [KEYS, "leases", "users", PASSWORDS, "members"];
 
 impl Witness {
-    /// Returns its checksum of each of [`PARTS`].
+    /// Returns the member's checksum for each of [`PARTS`], or `None` where it sent none.
     fn sums(&self) -> [Option<(i64, i64, u32)>; PARTS.len()] {
         let Digest { revision, compact_revision, keys, leases, users, passwords, members } =
             self.digest;
@@ -39,7 +40,8 @@ impl Witness {
     }
 }
 
-/// Judges this member, in a cluster of so many voters.
+/// Judges this member's store against its peers' digests. `voters` counts all of the cluster's
+/// voters.
 pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict {
     let mut verdict = Verdict::default();
     for (at, part) in PARTS.into_iter().enumerate() {
@@ -57,7 +59,7 @@ pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict 
             Some(right) if right != sum(own) => names(&|it| sum(it) == right).map(|names| {
                 FindingKind::Differs.with(format!("its {part} differ from those of {names}"))
             }),
-            // A peer that scrubs comes to this verdict itself.
+            // A peer that runs scrubs reaches this verdict itself.
             Some(right) => names(&|it| !it.scrubs && sum(it) != right).map(|names| {
                 let text = format!("the {part} of {names} differ from those of the majority");
                 FindingKind::PeerDiffers.with(text)
