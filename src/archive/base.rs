@@ -1,4 +1,5 @@
-//! [`Base`]: the upload of a base, on a thread of its own, so that changes continue meanwhile.
+//! [`Base`]: uploads a base (a full snapshot) on its own thread, so that changes continue
+//! meanwhile.
 
 use std::io;
 use std::sync::Arc;
@@ -18,20 +19,21 @@ use kat_core::store::{Cut, WriteSnapshot};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::archive::{Lease, Object, State};
 
-/// A base that is being written. Dropping it waits for the thread, which holds the store.
+/// A running upload of a base snapshot. Dropping it joins the thread, which holds the store open.
 pub(crate) struct Base {
-    /// Yields the base and its state.
+    /// The upload thread, which returns the base object and its state object (leases and users).
     pub(crate) job: Job<[Entry; 2]>,
     pub(crate) began: Duration,
 }
 
-/// Returns the complete state of a cut.
+/// Returns all leases and users of a `Cut` as a complete `State`, which needs no earlier one.
 pub(crate) fn whole(cut: &Cut) -> State {
     let granted = cut.leases.iter().map(|(&id, &ttl)| Lease { id, ttl }).collect();
     State { since: 0, granted, ended: Vec::new(), accounts: Some(cut.accounts.clone()) }
 }
 
-/// Reads all that a base would read, and returns whether it could. Damage becomes a finding.
+/// Reads all data that a base snapshot would read, and returns whether that succeeded. Any damage
+/// is recorded as a finding of the replica.
 pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
     let (paced, mut is_read) = (archive.clone(), false);
     let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
@@ -45,7 +47,7 @@ pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
 }
 
 impl Base {
-    /// Begins a base, and returns its cut.
+    /// Starts uploading a base snapshot. Also returns the snapshot's revision, leases and users.
     pub(crate) fn begin(
         archive: &Archive,
         replica: &Replica,

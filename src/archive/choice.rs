@@ -1,7 +1,8 @@
 //! [`Wanted`]: chooses the timeline and the revision of a restore, and never guesses.
 //!
-//! Without a name, the timeline is the only one that no other has replaced. A timeline replaces the
-//! one that it continues, unless that cluster ran on: then one of the two is a copy.
+//! If the operator names no timeline, the default is the only one that no other has replaced. A
+//! timeline replaces the timeline that it continues, unless the older cluster kept running: then
+//! one of the two clusters is a copy.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use crate::restore::REVISIONS_SKIPPED;
 use crate::timeline::Timeline;
 use crate::times::{self, Fit};
 
-/// The operator's choice; by default the newest state.
+/// The restore target that the operator has chosen. The default is the newest state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Wanted {
     pub moment: Option<Moment>,
@@ -22,24 +23,24 @@ pub struct Wanted {
     pub timeline: Option<String>,
 }
 
-/// A state of an archive.
+/// A restorable state of an archive: a revision in a timeline.
 #[derive(Clone, Copy)]
 pub struct Point<'a> {
     pub timeline: &'a Timeline,
     pub revision: i64,
-    /// The time that was asked for.
+    /// The requested time, in Unix milliseconds, if the operator gave a time.
     pub millis: Option<i64>,
-    /// False if the next revision has no time, and may have been written before that.
+    /// False if the next revision has no timestamp, and so may precede the requested time.
     pub is_exact: bool,
-    /// For the newest state: a higher revision that the cluster has had, and that no object holds.
+    /// For the newest state: a higher revision that the cluster reached, but that no object holds.
     pub lost_until: Option<i64>,
 }
 
 impl Wanted {
-    /// Returns the timelines that the choice allows, the newest first.
+    /// Returns the timelines that match the operator's choice, the newest first.
     ///
     /// # Errors
-    /// There is none.
+    /// No timeline matches.
     pub fn timelines<'a>(
         &self,
         archive: &Archive,
@@ -66,21 +67,21 @@ impl Wanted {
     /// Returns the timeline of the newest state.
     ///
     /// # Errors
-    /// There is none, or several could be meant.
+    /// No timeline matches, or several could be the newest.
     pub fn current<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<&'a Timeline> {
         only(archive, "could be the newest", &heads(&self.timelines(archive, all)?))
     }
 
-    /// Finds the point.
+    /// Finds the timeline and the revision to restore.
     ///
     /// # Errors
-    /// No timeline has it, or several do.
+    /// No timeline has the requested time or revision, or several do.
     pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<Point<'a>> {
         let Some(moment) = self.moment else { return newest(self.current(archive, all)?) };
         let timelines = self.timelines(archive, all)?;
         let heads = heads(&timelines);
         let could_have = |it: &&Timeline| match moment {
-            // A cluster without writes has no upload.
+            // An idle cluster uploads nothing, so a current timeline also covers later times.
             Moment::Time(time) => {
                 let is_head = heads.iter().any(|head| head.name == it.name);
                 it.uploads().any(|name| name.time <= time)
@@ -105,7 +106,7 @@ pub(crate) fn has(timeline: &Timeline, revision: i64) -> bool {
     timeline.spans().iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision))
 }
 
-/// Returns those of some timelines that no other one of them has replaced; at least one.
+/// Returns the timelines that no other of `timelines` has replaced. The result is never empty.
 fn heads<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
     let has_data = |it: &Timeline| it.tip().is_some();
     let is_head = |it: &&Timeline| has_data(it) && !timelines.iter().any(|new| replaces(new, it));
@@ -122,13 +123,13 @@ fn replaces(new: &Timeline, old: &Timeline) -> bool {
     if new.marked(Kind::Origin).next().is_some() {
         return new.marked(Kind::Origin).any(|it| it.index == old.number() && it.to >= tip.name.to);
     }
-    // 0.3.0 wrote no origin. A restore has raised the revision, and came after the last upload.
+    // kat 0.3.0 wrote no origin marker. A restore raises the revision, and follows the last upload.
     let is_before = |name: &Name| name.time <= base.name.time;
     base.name.to >= tip.name.to + REVISIONS_SKIPPED
         && old.entries.iter().all(|it| is_before(&it.name))
 }
 
-/// Returns the one timeline, or describes all for the operator's choice.
+/// Returns the only timeline, or an error that lists all of them for the operator to choose from.
 fn only<'a>(archive: &Archive, why: &str, timelines: &[&'a Timeline]) -> Result<&'a Timeline> {
     let line = |it: &&Timeline| {
         let keys = it.tip().and_then(|tip| archive.read(tip).ok()?.lineage?.keys);
@@ -172,7 +173,7 @@ fn newest(timeline: &Timeline) -> Result<Point<'_>> {
     }
 }
 
-/// Finds the revision before the first one that was written after a time.
+/// Finds the state at `time`: the revision before the first one that was written after `time`.
 pub(crate) fn at_time<'a>(
     archive: &Archive,
     timeline: &'a Timeline,
@@ -191,7 +192,7 @@ pub(crate) fn at_time<'a>(
 }
 
 impl Point<'_> {
-    /// The time of the state, for the operator.
+    /// Returns the time of this state in Unix milliseconds, if known, for display.
     pub fn time(&self) -> Option<i64> {
         let last = self.timeline.uploads().next_back().filter(|last| last.to == self.revision);
         self.millis.or(last.map(|last| last.time))

@@ -1,4 +1,4 @@
-//! [`Codec`]: compresses with zstd and encrypts with age, so that their own programs open a base.
+//! [`Codec`]: compresses with zstd and encrypts with age, so that the standard tools open a base.
 
 use std::io::{self, BufReader, Read, Write};
 use std::iter;
@@ -12,15 +12,15 @@ use crate::names::Name;
 use crate::settings::Key;
 use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
-/// The fastest ordinary level: the archive shares the processors with the store.
+/// The zstd level: the fastest regular one, because the archive shares the CPUs with the store.
 const LEVEL: i32 = 1;
-/// The header of age has about 2 KB for a post-quantum key.
+/// The size limit of an age header. A header has about 2 KB for a post-quantum key.
 const HEADER_BYTES_MAX: u64 = 16 << 10;
 
-/// The keys of a file. The first one encrypts, and all decrypt.
+/// The age keys from the archive's key file. The first key encrypts, and all keys decrypt.
 pub(crate) struct Codec(Vec<Pair>);
 
-/// A secret key, its public key, and the text of that.
+/// An age secret key, its public key, and the public key as text.
 type Pair = (Box<dyn Identity>, Box<dyn Recipient>, String);
 
 /// Returns the text of a new key file, as `age-keygen` writes it.
@@ -31,19 +31,20 @@ pub fn new_key() -> Option<String> {
 }
 
 impl Codec {
-    /// Reads the key file, which may have changed since the last time.
+    /// Reads the key file anew, since it may have changed. Without a key file, nothing is
+    /// encrypted.
     pub(crate) fn of(key: &Key) -> Result<Codec> {
         let Key::File(path) = key else { return Ok(Codec(Vec::new())) };
         let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| unusable(path, why))?;
         Codec::parse(&text).map_err(|why| unusable(path, why))
     }
 
-    /// Returns a text that changes with the keys.
+    /// Returns a fingerprint of the keys: all public keys, concatenated.
     pub(crate) fn id(&self) -> String {
         self.0.iter().map(|(.., public)| &**public).collect()
     }
 
-    /// The error has no part of the text.
+    /// Parses the text of a key file. The error never quotes the text, which is secret.
     pub(crate) fn parse(text: &str) -> std::result::Result<Codec, String> {
         let lines = (1..).zip(text.lines().map(kat_core::store::unquoted));
         let keys = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -59,7 +60,7 @@ impl Codec {
         if keys.is_empty() { Err("it has no key".to_owned()) } else { Ok(Codec(keys)) }
     }
 
-    /// Writes all that `fill` writes to a sink.
+    /// Compresses all that `fill` writes, encrypts it if there is a key, and writes it to `sink`.
     pub(crate) fn encode(
         &self,
         sink: &mut dyn Write,
@@ -80,7 +81,7 @@ impl Codec {
         encrypted.finish()?.flush()
     }
 
-    /// Returns the content of an object. It is authentic only once it is read to its end.
+    /// Returns a reader of an object's plain content, which is authentic only once read to its end.
     pub(crate) fn decode<'a>(
         &self,
         name: &Name,
@@ -107,7 +108,7 @@ impl Codec {
         if self.0.is_empty() {
             return Err(Fault::Key.error("the archive is encrypted, and no key file is set", fix));
         }
-        // The crate would read a header of any length.
+        // The `age` crate would read a header of any length.
         let mut head = Vec::new();
         let read = source.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut head);
         read.map_err(|why| Error::io(format_args!("read {name}"), &why))?;

@@ -1,5 +1,5 @@
-//! Finds the credentials and the region for a bucket. The metadata service is asked only if the
-//! settings say so.
+//! Finds the credentials and the region for a bucket. The cloud's metadata service is queried only
+//! if the settings say so.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,16 +19,17 @@ struct CredentialsFile {
     profile: String,
 }
 
-/// Returns a variable without the quotes and the line end that a file of variables may leave.
+/// Returns an environment variable without the quotes and line end that an env file may leave. An
+/// empty value counts as unset.
 pub(crate) fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok()?;
     Some(kat_core::store::unquoted(&value).to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Returns a builder with the variables `AWS_*` and a source of credentials.
+/// Returns an S3 client builder, configured from the `AWS_*` variables and a source of credentials.
 pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    // Sorted, so that the same one of two names for a setting wins at each start.
+    // Sorted, so that if a setting has two names, the same name wins at each start.
     let names: std::collections::BTreeSet<_> = names.filter(|it| it.starts_with("AWS_")).collect();
     let mut builder = AmazonS3Builder::new();
     for name in names {
@@ -53,7 +54,7 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
         }
     }
     let has = |key: Variable| builder.get_config_value(&key).is_some();
-    // In these cases the crate does not fall back to the metadata service.
+    // In these cases `object_store` does not fall back to the metadata service.
     let is_configured = has(Variable::AccessKeyId)
         || has(Variable::SecretAccessKey)
         || has(Variable::WebIdentityTokenFile) && has(Variable::RoleArn)
@@ -82,8 +83,8 @@ pub(crate) fn local_services(builder: &AmazonS3Builder) -> Vec<String> {
     keys.iter().filter_map(address).collect()
 }
 
-/// Returns the region of a profile from the first file that has one. A file that cannot be read
-/// has none: a service may have no access to its home.
+/// Returns the region of an AWS profile from the first file that has one. An unreadable file is
+/// skipped: a service may have no access to its home directory.
 fn region(files: impl Iterator<Item = PathBuf>, profile: &str) -> Result<Option<String>> {
     for path in files {
         let mut values = values(&read_text(&path, SECRET_BYTES_MAX).unwrap_or_default(), profile);
@@ -134,13 +135,14 @@ fn check(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(rule) }
 }
 
-/// Returns the file that a variable names, or else one in `~/.aws`.
+/// Returns the path in the variable `named_by`, or else `~/.aws/NAME` if that file exists.
 fn default_file(named_by: &str, name: &str) -> Option<PathBuf> {
     let in_home = || Some(Path::new(&variable("HOME")?).join(".aws").join(name));
     variable(named_by).map(PathBuf::from).or_else(|| in_home().filter(|path| path.exists()))
 }
 
-/// Reads one profile. Lines before any profile count too, so a file of variables will do.
+/// Parses the settings of one AWS profile. Lines before any profile count too, so an env file
+/// works.
 fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut values, mut is_wanted) = (BTreeMap::new(), true);
     // The indentation of a name without a value, such as `s3 =`. Deeper lines belong to it.
@@ -169,7 +171,7 @@ fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
 /// Reads the credentials of one profile.
 pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
     let mut values = values(text, profile);
-    // The signer panics on what a header cannot hold.
+    // The request signer panics on characters that an HTTP header cannot hold.
     values.retain(|_, value| value.bytes().all(|it| it.is_ascii_graphic()));
     Some(AwsCredential {
         key_id: values.remove("aws_access_key_id")?,

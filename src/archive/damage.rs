@@ -1,7 +1,7 @@
-//! Finds the objects that cannot be read, and marks them, so that no status offers their states.
+//! Finds unreadable objects, and marks them so that the status offers no state that needs them.
 //!
-//! A mark binds only the status. A restore tries a marked object if it needs that, because the
-//! object or its key may have been put back.
+//! A damage marker affects only the status. A restore still tries a marked object if it needs it,
+//! because the object or its key may have been put back.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,10 +13,12 @@ use crate::objects::Archive;
 use crate::replay::follows;
 use crate::timeline::Timeline;
 
-/// Beyond so many marks, as after the loss of a key, not every object gets one.
+/// The number of damage markers beyond which not every damaged object gets one, as after a lost
+/// key.
 const MARKS_MAX: usize = 100;
 
-/// Marks an object in memory if the outcome of its reading blames it, and returns that error.
+/// Marks an object as damaged in memory if the error of a read blames it, and returns that error.
+/// An error that blames no object is passed on as `Err`.
 fn take(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
     let Err(why) = outcome else { return Ok(None) };
     timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage());
@@ -27,8 +29,9 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
     timeline.bases().filter(|base| timeline.is_intact(base)).cloned().collect()
 }
 
-/// Tries the newest CA, and the bases from either end up to one that opens: a lost key and cold
-/// storage take a whole end. Marks the others in memory, and returns the first failure.
+/// Probes the newest CA object, and the bases from both ends of the timeline until one opens: a
+/// lost key or cold storage affects a whole end. Marks the failures in memory, and returns the
+/// first.
 ///
 /// # Errors
 /// The archive does not answer.
@@ -46,14 +49,14 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
     Ok(first)
 }
 
-/// Reads a complete base to its end. Marks it in memory if it is damaged, and returns that error.
+/// Reads a complete base to its end. If it is damaged, marks it in memory and returns the error.
 fn read_base(archive: &Archive, timeline: &mut Timeline, base: &Entry) -> Result<Option<Error>> {
     let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
     let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
     take(timeline, read)
 }
 
-/// Tells whether a complete base can be read. If not, the base is no longer intact.
+/// Returns whether a complete base can be read. If not, marks the base as damaged.
 pub(crate) fn verify_base(
     archive: &Archive,
     timeline: &mut Timeline,
@@ -63,15 +66,15 @@ pub(crate) fn verify_base(
     if read_base(archive, timeline, base)?.is_none() {
         return Ok(true);
     }
-    // The damage may be in its state.
+    // The damage may be in the base's state object.
     timeline.marks.insert(base.name.damage());
-    // The disk may have no room for the marks.
+    // An error is ignored: the disk may have no space for the markers.
     record(archive, &known, timeline).ok();
     Ok(false)
 }
 
-/// Reads all objects that a state needs. Puts what it finds in the place of the marks in memory,
-/// and returns the first failure.
+/// Reads every object that some restorable state needs. Replaces the damage markers in memory with
+/// the result, and returns the first failure.
 pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
     let (known, mut first) = (timeline.clone(), None);
     let is_there = |mark: &Name| known.find(&Name { is_damage: false, ..mark.clone() }).is_some();
@@ -83,7 +86,7 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
     let mut others: Vec<_> = known.all(Kind::Changes).chain(files).collect();
     let (bases, mut index) = (intact_bases(timeline), 0);
     loop {
-        // Only the next object shows the loss of one without revisions.
+        // The loss of an object without revisions shows only in the next object.
         let read = archive.read_each(&others, &mut |name, object| {
             let base = bases[..bases.partition_point(|base| base.name < *name)].last();
             if let Some((state, base)) = object.state.zip(base) {
@@ -97,7 +100,7 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
         let damaged = others.iter().position(|it| Some(&it.name) == why.object.as_deref());
         others.drain(..=damaged.unwrap_or(others.len() - 1));
         if timeline.marks.len() > MARKS_MAX {
-            // One mark ends all states up to the next base.
+            // One marker already rules out all states up to the next base.
             let next = bases.iter().find(|it| Some(&it.name) > why.object.as_deref());
             others.retain(|it| Some(*it) == files || next.is_some_and(|next| *it > next));
         }
@@ -105,7 +108,7 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
     }
 }
 
-/// Writes the marks that a timeline has beyond the known ones, and deletes those that it lacks.
+/// Uploads the timeline's markers that are not in `known`, and deletes the `known` ones it lacks.
 pub(crate) fn record(archive: &Archive, known: &BTreeSet<Name>, timeline: &Timeline) -> Result<()> {
     for mark in timeline.marks.difference(known) {
         let (event, object) = ("archive_damaged", Name { is_damage: false, ..mark.clone() });

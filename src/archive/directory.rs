@@ -19,16 +19,17 @@ use kat_core::engine::pinned::{self, Bookmark, Pin, Resolved};
 use kat_core::engine::synced::sync_directory;
 use kat_proto::paths::unless_missing;
 
-/// The start of the name of a file that is being written.
+/// The name prefix of a file that is still being written.
 const PARTIAL: &str = ".partial-";
-/// A partial file that has not changed for so long was left by a crash.
+/// The time without a change after which a partial file counts as left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
-/// A file is synced in steps, so that the syncs of the raft log do not wait for a whole base.
+/// The bytes written between two fsyncs of a file, so that the raft log's fsyncs do not wait for a
+/// whole base.
 const SYNC_BYTES: u64 = 8 << 20;
 
 pub(crate) struct Directory {
     path: PathBuf,
-    /// The free bytes that new objects leave.
+    /// The disk space, in bytes, that new objects must leave free.
     reserve: Arc<AtomicU64>,
     bookmark: Bookmark,
     /// The newest object that was seen or written, by which a remounted archive is recognised.
@@ -42,7 +43,8 @@ struct Partial<'a> {
     _timeline: Resolved,
     archive: &'a Directory,
     path: PathBuf,
-    /// Whether the object of another member with the same name is as good as this one.
+    /// Whether another member's object with the same name is equivalent, so a collision is no
+    /// error.
     is_shared: bool,
     bytes: u64,
 }
@@ -67,7 +69,7 @@ impl Directory {
         Directory { path, reserve, bookmark: Bookmark::default(), newest: Mutex::default() }
     }
 
-    /// Refuses another directory than the one that was used before.
+    /// Pins the archive's directory. Fails if its path now names a different directory.
     fn enter(&self) -> io::Result<Option<Pin>> {
         let newest = self.newest.lock().clone();
         self.bookmark.check(&self.path, || newest.is_some_and(|object| object.exists()))
@@ -126,8 +128,8 @@ impl Storage for Directory {
             let Some(name) = Name::parse(name) else { return Ok(()) };
             match fs::metadata(file.path()) {
                 Ok(metadata) => Entry { name, bytes: metadata.len() }.add_to(&mut entries),
-                // It has just been deleted. Without any other object, an older state would look
-                // newest.
+                // The file has just been deleted. Any other error fails the listing: with an object
+                // omitted, an older state would look newest.
                 Err(why) if why.kind() == ErrorKind::NotFound && !file.path().is_symlink() => {}
                 Err(why) => return Err(cannot_read(&name, &why)),
             }
@@ -165,7 +167,7 @@ impl Storage for Directory {
         Ok(Box::new(self.begin(name).map_err(|why| self.failed("write to", &why))?))
     }
 
-    /// Also deletes what crashes have left.
+    /// Deletes objects, and also the partial files that crashes have left.
     fn delete(&self, names: &[Name]) -> Result<()> {
         let _pin = self.enter().map_err(|why| self.failed("delete from", &why))?;
         let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
@@ -175,7 +177,7 @@ impl Storage for Directory {
             Ok(())
         };
         self.visit(note).ok();
-        // By the clock of the file system: that of this member may be another one.
+        // Use the file system's clock, which may differ from this member's clock.
         let now = || {
             let file = tempfile::tempfile_in(&*pinned::inside(&self.path).ok()?).ok()?;
             file.metadata().ok()?.modified().ok()

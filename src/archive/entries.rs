@@ -1,8 +1,8 @@
 //! [`Entries`]: the objects of a timeline, in their order.
 //!
-//! A week has 120,960 objects for each writer, and a writer, its survey and a verification each
-//! have a timeline. So the entries of a listing lie in one vector, which all clones share. New
-//! objects come at or near the end, and only those belong to one clone.
+//! A week has 120,960 objects for each writer, and the writer, its listing thread and a
+//! verification each hold a timeline. So the entries of a listing are in one vector, which all
+//! clones share. New objects arrive at or near the end, and only those belong to one clone.
 
 use std::iter::Chain;
 use std::slice::Iter;
@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use crate::names::Entry;
 
-/// A sorted set. The first `kept` entries of `listed` come before all of `later`.
+/// A sorted set of archive objects that is cheap to clone. It consists of the first `kept` entries
+/// of the shared `listed`, followed by `later`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entries {
     listed: Arc<Vec<Entry>>,
@@ -19,7 +20,7 @@ pub(crate) struct Entries {
 }
 
 impl Entries {
-    /// Takes entries that are sorted, and distinct.
+    /// Creates the set from entries that are sorted and distinct.
     pub(crate) fn of_sorted(mut listed: Vec<Entry>) -> Entries {
         listed.shrink_to_fit();
         Entries { kept: listed.len(), listed: listed.into(), later: Vec::new() }
@@ -46,7 +47,7 @@ impl Entries {
         self.iter().next_back()
     }
 
-    /// Returns the first entry that is not before this one.
+    /// Returns the first entry that is greater than or equal to `entry`.
     pub(crate) fn first_from(&self, entry: &Entry) -> Option<&Entry> {
         self.parts().into_iter().find_map(|part| part.get(part.partition_point(|it| it < entry)))
     }

@@ -20,9 +20,9 @@ pub enum Fault {
     Full,
     /// The key is missing or wrong.
     Key,
-    /// An object is missing, damaged or another one, or the archive differs from the store.
+    /// An object is missing, corrupt or swapped, or the archive differs from the store.
     Damaged,
-    /// The archive does not have the time or the revision.
+    /// The archive does not cover the requested time or revision.
     NotCovered,
     /// The state of the cluster does not allow the undo.
     Unsafe,
@@ -39,7 +39,7 @@ pub struct Error {
     /// The object that cannot be read.
     #[serde(skip)]
     pub(crate) object: Option<Box<Name>>,
-    /// Whether a base gave way to a nearly full store.
+    /// Whether a base upload was aborted so that a nearly full store could free space.
     #[serde(skip)]
     pub(crate) is_postponed: bool,
 }
@@ -53,8 +53,8 @@ impl Fault {
 }
 
 impl Error {
-    /// The failure to do something with a file. An error of this crate passes through readers and
-    /// writers unchanged.
+    /// Converts an I/O error that occurred during `action`. An error of this crate that is wrapped
+    /// in `why` is returned unchanged.
     pub fn io(action: impl fmt::Display, why: &io::Error) -> Error {
         use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         let (fault, fix) = match why.kind() {
@@ -80,13 +80,13 @@ impl Error {
         Fault::Damaged.error(format!("the object {name} is damaged: {why}"), fix)
     }
 
-    /// Names the object that was being read, if the failure lies in that.
+    /// Records `name` as the unreadable object, if the fault is damage or a wrong key.
     pub(crate) fn of(self, name: &Name) -> Error {
         let is_own = matches!(self.fault, Fault::Damaged | Fault::Key);
         Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }
 
-    /// Tells whether an object did not fit.
+    /// Returns whether a write failed for lack of space, as opposed to being postponed.
     pub(crate) fn is_overflow(&self) -> bool {
         self.fault == Fault::Full && !self.is_postponed
     }

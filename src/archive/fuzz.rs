@@ -18,7 +18,7 @@ use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Accounts, Lease, Object, Revision, Row, State};
 use kat_proto::mvccpb::KeyValue;
 
-/// Panics if a reader does.
+/// Feeds one fuzz input to the parser that its first byte selects. Any panic is a bug.
 pub fn run(data: &[u8]) {
     let Some((choice, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
@@ -51,7 +51,7 @@ fn changes() -> Name {
     }
 }
 
-/// Reads an archive of an empty base and this object in every way.
+/// Builds an archive of an empty base and this object, and reads it with verify and history.
 fn restore(object: Object) {
     let folder = tempfile::tempdir().expect("there is a temporary directory");
     let settings = Settings::parse([&folder.path().to_string_lossy(), "", "", ""]);
@@ -73,7 +73,7 @@ fn restore(object: Object) {
     history::history(&past, &arguments).ok();
 }
 
-/// Returns the first inputs.
+/// Returns the fuzzer's seed inputs.
 pub fn seeds() -> Vec<Vec<u8>> {
     let kv = KeyValue {
         key: "a".into(),

@@ -20,10 +20,10 @@ use kat_proto::mvccpb::KeyValue;
 use kat_proto::units::size;
 
 pub const QUERY: &str = "history";
-/// The search ends after this time, and says how far it has come.
+/// The time limit of a history search. The report then says at which revision it stopped.
 const SEARCH_FOR: Duration = Duration::from_secs(60);
 const ROWS_MAX: usize = 10_000;
-/// The keys of a revision that have a diff, the largest value in one, and the most of all.
+/// The limits of diffs: keys per revision, bytes per value, and bytes in the whole report.
 const DIFF_KEYS_MAX: usize = 20;
 const DIFF_BYTES_MAX: usize = 256 << 10;
 const DIFFS_BYTES_MAX: usize = 16 << 20;
@@ -31,12 +31,12 @@ const DIFFS_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
-    /// `\xNN` stands for any byte.
+    /// The key or prefix, in which `\xNN` escapes a byte.
     pub key: String,
     pub prefix: bool,
     pub since: Option<Moment>,
     pub until: Option<Moment>,
-    /// A user or an IP address.
+    /// Shows only the changes by this user name or IP address.
     pub client: Option<String>,
     pub diff: bool,
     pub limit: usize,
@@ -45,11 +45,11 @@ pub struct Arguments {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The oldest first.
+    /// The matching revisions, the oldest first.
     pub rows: Vec<Row>,
-    /// The revision at which older changes may follow.
+    /// If the search stopped early: the revision up to which older changes may exist.
     pub more_until: Option<i64>,
-    /// The limits of this answer.
+    /// Notes for the operator on what this answer lacks.
     pub notes: Vec<String>,
 }
 
@@ -58,13 +58,13 @@ pub struct Report {
 pub struct Row {
     pub revision: i64,
     pub millis: Option<i64>,
-    /// The one key, or the common prefix of several.
+    /// The changed key, or the common prefix of several changed keys.
     pub key: String,
     pub puts: usize,
     pub deletes: usize,
     pub user: Option<String>,
     pub address: Option<IpAddr>,
-    /// The change and its author, in words.
+    /// A description of the change. `by` describes its author.
     pub change: String,
     pub by: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -78,7 +78,7 @@ pub struct Diff {
 }
 
 impl Arguments {
-    /// The changes that the query lists first.
+    /// Returns how far back the query's first listing of the archive must reach.
     pub fn reach(&self) -> Reach {
         match self.since.or(self.until) {
             Some(Moment::Time(time)) => Reach::Time(time - 1),
@@ -88,7 +88,7 @@ impl Arguments {
     }
 }
 
-/// Answers the query.
+/// Answers the `history` query: lists the revisions that changed a key or a prefix.
 ///
 /// # Errors
 /// The archive cannot be read.
@@ -209,13 +209,13 @@ pub(crate) fn row(revision: &Revision) -> Row {
     }
 }
 
-/// A value, as far as a diff needs it.
+/// A key's value, in the form that a diff needs.
 #[derive(Clone, Default)]
 enum Value {
     #[default]
     Absent,
     Text(String),
-    /// Of so many bytes, which are no text or too many.
+    /// A value that is binary or too large for a diff, with its size in bytes.
     Other(usize),
 }
 
@@ -250,7 +250,8 @@ impl Value {
     }
 }
 
-/// Finds the value before each change. Changes that are not shown may lie between those that are.
+/// Adds a diff to each row, by finding each key's previous value. Changes that are not shown may
+/// lie between the rows.
 fn add_diffs(
     past: &Past,
     range: &KeyRange,
@@ -261,7 +262,7 @@ fn add_diffs(
     let (first, last) = (first.revision, last.revision);
     let places: BTreeMap<_, _> =
         rows.iter().zip(shown).map(|(row, keys)| (row.revision, keys)).collect();
-    // The revision that waits for the earlier value of a key.
+    // For each key, the revision whose diff still needs the key's previous value.
     let mut waiting: BTreeMap<Bytes, i64> = BTreeMap::new();
     let mut before = BTreeMap::new();
     let gaps = past.newest_first(range, (first, last), &mut |revision, _| {
@@ -298,6 +299,6 @@ fn lines(old: &Value, new: &Value) -> Vec<String> {
     }
     let diff = TextDiff::configure().timeout(Duration::from_millis(50)).diff_lines(&before, &after);
     let text = diff.unified_diff().context_radius(2).to_string();
-    // The first line would be the place of the first hunk.
+    // Skip the first hunk's `@@` header.
     text.lines().skip(1).map(str::to_owned).collect()
 }

@@ -15,10 +15,10 @@ use kat_core::replica::{Clock, SystemClock};
 pub type Work = Box<dyn FnOnce() + Send>;
 
 pub trait Host: Clock {
-    /// Runs work beside the caller, or to its end.
+    /// Runs work on a new thread, or else to completion before returning `None`.
     fn spawn(&self, name: &str, work: Work) -> io::Result<Option<JoinHandle<()>>>;
 
-    /// Measures the disk of a data directory, if the archive is on it, or will be once it exists.
+    /// Measures the data directory's disk, if the archive is on that disk or will be created there.
     fn shared_disk(&self, data_dir: &Path, archive: &Path) -> Option<Space> {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
@@ -35,13 +35,13 @@ impl Host for SystemClock {
 }
 
 impl dyn Host {
-    /// The time of day, which may be wrong.
+    /// Returns the wall-clock time in Unix milliseconds. The clock may be wrong.
     pub(crate) fn millis(&self) -> i64 {
         i64::try_from(self.time().as_millis()).unwrap_or(0)
     }
 }
 
-/// Work that takes longer than the writes may wait for their upload.
+/// Background work on its own thread, for tasks too slow to run between two uploads of changes.
 pub(crate) struct Job<T> {
     outcome: Receiver<Result<T>>,
     thread: Option<JoinHandle<()>>,
@@ -58,7 +58,7 @@ impl<T: Send + 'static> Job<T> {
         Ok(Job { outcome, thread: thread.map_err(|why| Error::io("start a thread", &why))? })
     }
 
-    /// Returns the outcome, if the work ends within a time.
+    /// Waits up to `limit` for the result. Returns `None` if the work is still running.
     pub(crate) fn wait(&self, limit: Duration) -> Option<Result<T>> {
         match self.outcome.recv_timeout(limit) {
             Ok(outcome) => Some(outcome),

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use kat_proto::mvccpb::KeyValue;
 
 pub(crate) const REGISTRY: &str = "/registry/";
-/// The first bytes of an object in protobuf.
+/// The magic prefix of a Kubernetes object that is stored as protobuf.
 const MAGIC: &[u8] = b"k8s\0";
 
-/// The owners that create a missing pod again. For a node, that is the mirror of a static pod.
+/// The kinds of owners that recreate a missing pod. A `Node` recreates the mirror of a static pod.
 const POD_CONTROLLERS: [(&str, &str); 5] = [
     ("apps/v1", "ReplicaSet"),
     ("apps/v1", "StatefulSet"),
@@ -30,7 +30,7 @@ const DERIVED: [(&str, &str); 3] = [
     ("endpoints.kubernetes.io/managed-by", "endpoint-controller"),
 ];
 
-/// The kind and the name of an object.
+/// The API version, kind, namespace and name of a Kubernetes object.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Object {
     #[serde(rename = "apiVersion")]
@@ -40,17 +40,17 @@ pub struct Object {
     name: String,
 }
 
-/// The facts of `metadata` that matter here.
+/// The fields of a Kubernetes object's `metadata` that an undo needs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Metadata {
     pub(crate) uid: String,
-    /// Whether it has a `deletionTimestamp`.
+    /// Whether the object has a `deletionTimestamp`.
     pub(crate) is_terminating: bool,
     pub(crate) owners: Vec<Owner>,
     labels: BTreeMap<String, String>,
 }
 
-/// `runtime.Unknown`.
+/// Kubernetes' `runtime.Unknown`: the protobuf envelope around a stored object.
 #[derive(Message)]
 struct Envelope {
     #[prost(message, optional, tag = "1")]
@@ -89,7 +89,7 @@ struct ObjectMeta {
     owner_references: Vec<Owner>,
 }
 
-/// `OwnerReference`.
+/// Kubernetes' `OwnerReference`.
 #[derive(Message, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Owner {
@@ -118,7 +118,7 @@ struct PodStatus {
 }
 
 impl Object {
-    /// Reads a value; `None` if it holds something else.
+    /// Parses a stored value. Returns `None` unless it is a Kubernetes object in protobuf.
     pub fn read(value: &[u8]) -> Option<Object> {
         let envelope = Envelope::decode(value.strip_prefix(MAGIC)?).ok()?;
         let TypeMeta { api_version, kind } = envelope.kind?;
@@ -137,7 +137,8 @@ impl std::fmt::Display for Object {
 }
 
 impl Metadata {
-    /// Reads an object in protobuf or JSON; `None` for others, such as an encrypted one.
+    /// Parses the metadata of an object in protobuf or JSON. Returns `None` for other values, such
+    /// as an encrypted object.
     pub(crate) fn read(value: &[u8]) -> Option<Metadata> {
         if let Some(envelope) = value.strip_prefix(MAGIC) {
             let meta = Contents::decode(Envelope::decode(envelope).ok()?.object).ok()?.metadata?;
@@ -159,13 +160,13 @@ impl Metadata {
     }
 }
 
-/// Whether a key holds an object of Kubernetes whose deletion has begun.
+/// Returns whether a key holds a Kubernetes object whose deletion has begun.
 pub(crate) fn is_terminating(kv: &KeyValue) -> bool {
     kv.key.starts_with(REGISTRY.as_bytes())
         && Metadata::read(&kv.value).is_some_and(|it| it.is_terminating)
 }
 
-/// Whether Kubernetes' own controllers make up for the loss of an object.
+/// Returns whether Kubernetes' own controllers recreate an object after its deletion.
 pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
     let Metadata { owners, labels, .. } = Metadata::read(value).unwrap_or_default();
     match resource {
@@ -193,14 +194,15 @@ fn phase(pod: &[u8]) -> Option<String> {
     object["status"]["phase"].as_str().map(str::to_owned)
 }
 
-/// Returns the resource of a key that belongs to a namespace, or is the namespace itself.
+/// Returns a key's resource type, such as `pods`, if the key is in `namespace` or is that
+/// namespace.
 pub(crate) fn resource<'a>(key: &'a [u8], namespace: &str) -> Option<&'a str> {
     let path = str::from_utf8(key).ok()?.strip_prefix(REGISTRY)?;
     let (first, rest) = path.split_once('/')?;
     if first == "namespaces" {
         return (rest == namespace).then_some(first);
     }
-    // The resources of other API groups, and services, have one level more.
+    // The keys of services and of other API groups have one more path segment.
     let has_group = first.contains('.') || first == "services";
     let (second, rest) = if has_group { rest.split_once('/')? } else { ("", rest) };
     let resource = &path[..first.len() + usize::from(has_group) + second.len()];

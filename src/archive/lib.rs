@@ -1,4 +1,4 @@
-//! The archive: every change of the store, in a directory or a bucket, and the code that reads it.
+//! The archive, kat's continuous backup: every change of the store, in a directory or a bucket.
 //!
 //! ```text
 //!   write   writer ─ lineage, schedule, base, survey, shortage ─┐
@@ -7,20 +7,21 @@
 //!           history, undo ─ past ─ times, replay ───────────────┘  listing ─ storage
 //! ```
 //!
-//! The archive holds rows, which are equal on all members. Objects never change, and their names
-//! (`names.rs`) say all that a reader needs to choose them (`timeline.rs`). So two writers may
-//! overlap, and no request is conditional.
+//! The archive holds rows, which are equal on all members. A *base* is a full snapshot, and
+//! *changes* are the revisions after it. A *timeline* holds the bases and changes of one history of
+//! a cluster. Objects never change, and their names (`names.rs`) say all that a reader needs to
+//! choose them (`timeline.rs`). So two writers may overlap, and no request is conditional.
 //!
 //! - All functions block. The caller decides which member writes. Clocks, threads and free space
 //!   come from a [`Host`], and objects from a [`Storage`]: a directory, a bucket, or a simulator.
-//! - Revisions give the order. A time selects a revision only if no other stamp contradicts it.
+//! - Revisions give the order. A time selects a revision only if no other timestamp contradicts it.
 //! - No reader returns a state for which an object is missing or damaged.
 //! - Nothing here delays the store: the writer reads what `Journal` and the history still have.
 //! - Leases and users have no revisions, so they are archived as of an upload.
-//! - Origins and damage are recorded as objects too, so that every member and every restore sees
-//!   them in its listing. A writer learns of them at its next listing, and 0.3.0 ignores them.
+//! - Origins and damage are recorded as marker objects, so that every member and every restore sees
+//!   them in its listing. A writer learns of them at its next listing, and kat 0.3.0 ignores them.
 //!
-//! This crate is a part of `kat`, and promises nothing by itself. The format is promised.
+//! This crate is internal to `kat`, and has no stable interface. The archive's format is stable.
 
 #![allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 #![cfg_attr(not(feature = "full"), allow(unused, reason = "only buckets use some items"))]

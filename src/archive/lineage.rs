@@ -1,11 +1,12 @@
 //! Decides which timeline a member writes, and which one a new timeline continues.
 //!
-//! A restore or `--force-new-cluster` can reuse ids and revisions, so the id proves nothing. After
-//! a compaction the last rows may be gone; then the other facts decide.
+//! A restore or `--force-new-cluster` can reuse ids and revisions, so the id proves nothing. Each
+//! upload therefore has a lineage: the cluster's id, origin and voters, and checksums of its last
+//! writes. After a compaction those writes may be gone; then the other facts decide.
 //!
-//! A member continues a timeline only if the cluster's id, its beginning and its last writes match.
-//! A restore, a recovery and the first encryption key each begin a new timeline. If the copy of a
-//! member writes to the same timeline, both notice that at a listing, and begin new ones.
+//! A member continues a timeline only if the cluster's id, its origin and its last writes match. A
+//! restore, a recovery and the first encryption key each begin a new timeline. If a member and a
+//! copy of it write to the same timeline, both notice that at a listing, and begin new timelines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,29 +30,29 @@ use kat_proto::ids;
 use kat_proto::kat::archive::Lineage;
 use kat_proto::mvccpb::KeyValue;
 
-/// The revisions that have a checksum.
+/// How many of the latest revisions have a checksum in an object's lineage.
 const CHECKSUMS: i64 = 4;
 
-/// The reason for which a member must begin a timeline.
+/// The reason why a member must begin a new timeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Break {
     Forced,
-    /// Another cluster has written to its timeline.
+    /// Another cluster has written to the member's timeline.
     Forked,
 }
 
-/// The history of a member, compared with that of a timeline.
+/// How a member's history relates to the history in a timeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Relation {
     Same,
-    /// The member has taken the place of that cluster.
+    /// The member's cluster has replaced the timeline's cluster. The text says how.
     Continues(&'static str),
-    /// Both began as one, and either may be the right one.
+    /// Both histories have the same origin but now differ, and either may be the right one.
     Diverged(&'static str),
     Foreign,
 }
 
-/// Returns the lineage of a member at a revision that it has applied.
+/// Returns the facts that identify a member's history, as of a revision that it has applied.
 pub(crate) fn of(replica: &Replica, revision: i64) -> Lineage {
     replica.complete_history();
     let history = replica.history().map(|it| vec![it.revision, it.checksum, it.run]);
@@ -65,7 +66,8 @@ pub(crate) fn of(replica: &Replica, revision: i64) -> Lineage {
     }
 }
 
-/// Leaves out deletions: a compaction removes those of its own revision.
+/// Returns checksums of the puts in the latest revisions up to `last`. Deletions are left out,
+/// because a compaction removes those of its own revision.
 fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
     let checksum = |revision: i64| {
         let history = reader.history(&all_keys(), ids::Revision(revision), 1).ok()?;
@@ -90,7 +92,7 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
     let (is_older, has_others) =
         (replica.reader().revision() < revision, archived.checksums.iter().any(differs));
     let is_raised = replica.reader().compact_revision() >= revision + REVISIONS_SKIPPED;
-    // Without its run, a cluster may be any other one with the same flags, or a restore of it.
+    // Unless `run` matches, this may be another cluster with the same flags, or a restore.
     let is_unproven = match (history(&own.history), history(&archived.history)) {
         (None, None) => is_raised,
         (Some(own), None) if own.revision > 0 => true,
@@ -109,7 +111,7 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
     } else if own.cluster != archived.cluster {
         Relation::Continues("the cluster was recovered")
     } else if own.voters.len() == 1 && archived.voters.len() > 1 {
-        // The others may have continued too.
+        // The removed voters may have kept running too.
         Relation::Continues("all other voters were removed")
     } else if is_older {
         Relation::Diverged("the store is older than the archive")
@@ -120,11 +122,11 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
     }
 }
 
-/// Compares a member with a timeline, and marks its last object in memory if that is damaged.
+/// Compares a member's history with a timeline's. Marks damaged objects that it reads, in memory.
 fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) -> Result<Relation> {
     let is_own = timeline.name.ends_with(&next_name(replica, 0)[4..]);
     let Some(tip) = timeline.tip().cloned() else {
-        // Another member has just begun it.
+        // The timeline has no data yet: another member has just begun it.
         let origin = timeline.origin.as_ref().filter(|_| is_own).map(|it| archive.read(it));
         let origin = match origin.transpose() {
             Err(why) if why.fault == Fault::Damaged => None,
@@ -167,8 +169,8 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
     })
 }
 
-/// Returns the timeline for a member that has applied all committed entries. A new one has the mark
-/// of its origin, which is not written yet.
+/// Returns the timeline that a member should write. The member must have applied all committed
+/// entries. A new timeline has its origin marker in memory, not yet uploaded.
 ///
 /// # Errors
 /// The archive belongs to another cluster, or has another key.
@@ -193,7 +195,8 @@ pub(crate) fn choose(
             Err(error) => return Err(error),
         }
     }
-    // After a compaction, the timeline of a copy may fit too. The member's own is the furthest.
+    // After a compaction, a copy's timeline may match too. The member's own has the highest
+    // revision.
     let best = kin.iter().max_by_key(|(relation, timeline)| {
         let fit = (*relation == Relation::Same, matches!(relation, Relation::Continues(_)));
         (fit, timeline.tip().map(|tip| tip.name.to))
@@ -291,7 +294,7 @@ fn restored_from<'a>(
 }
 
 fn next_name(replica: &Replica, number: u32) -> Arc<str> {
-    // Not `run`: the members learn it at different times.
+    // Uses `checksum` and not `run`, which the members learn at different times.
     let history = replica.history().map_or(0, |it| it.checksum & u64::from(u32::MAX));
     let history = u32::try_from(history).expect("it is masked");
     timeline_name(number, replica.identity().cluster.0, history)

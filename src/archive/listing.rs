@@ -11,7 +11,7 @@ use crate::names::{Entry, Kind, Name};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 
-/// The oldest changes that a reader needs.
+/// How far back a listing of the archive must include the objects with changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     All,
@@ -23,15 +23,16 @@ impl Archive {
     /// Lists the timelines, the oldest first.
     ///
     /// # Errors
-    /// Those of the directory or the bucket.
+    /// An error of the directory or the bucket.
     pub fn timelines(&self) -> Result<Vec<Timeline>> {
         self.list(Reach::All)
     }
 
-    /// Does the same, and may leave out older changes, and changes without revisions.
+    /// Lists the timelines, the oldest first. May omit changes that are older than `reach`, and
+    /// changes without revisions.
     ///
     /// # Errors
-    /// Those of the directory or the bucket.
+    /// An error of the directory or the bucket.
     pub fn list(&self, reach: Reach) -> Result<Vec<Timeline>> {
         let (mut bases, mut floors) = (Vec::new(), BTreeMap::<Arc<str>, i64>::new());
         let mut skip = |page: &[Entry]| {
@@ -62,14 +63,14 @@ impl Archive {
     }
 }
 
-/// Counts the bases up to the last one that is surely before the reach.
+/// Counts the bases up to and including the last one that is certainly older than `reach`.
 fn needed_bases(bases: &[Name], reach: Reach) -> usize {
     match reach {
         Reach::All => 0,
         Reach::Revision(revision) => bases.partition_point(|base| base.to < revision),
         Reach::Time(time) => {
             let before = &bases[..bases.iter().take_while(|base| base.time < time).count()];
-            // A later base with an earlier time has that from a wrong clock.
+            // If a later base has an earlier time, that time is from a wrong clock.
             (1..).zip(before).max_by_key(|(_, base)| base.time).map_or(0, |(count, _)| count)
         }
     }
@@ -88,7 +89,7 @@ mod tests {
     use crate::timeline::tests::timeline;
     use crate::{Error, Settings};
 
-    /// Names in pages of ten, and the count of the pages that were sent.
+    /// A storage that lists its names in pages of ten, and counts the pages that it has sent.
     struct Pages(BTreeMap<String, Entry>, AtomicUsize);
 
     impl Storage for Pages {

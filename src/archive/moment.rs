@@ -13,7 +13,8 @@ pub enum Moment {
     Revision(i64),
 }
 
-/// A write gets its stamp before its revision, so stamps may go back by this much.
+/// How far timestamps may go backwards between revisions, in milliseconds. A write gets its
+/// timestamp before its revision.
 pub(crate) const TOLERANCE_MILLIS: i64 = 5000;
 
 const FORMS: &str = "write 14:02:00, \"2026-12-26 14:02:00\", 2026-12-26T14:02:00Z, or 2h for \
@@ -49,14 +50,14 @@ impl Moment {
     }
 }
 
-/// Reads `90s`, `2h` or `1d12h` as milliseconds.
+/// Parses an age such as `90s`, `2h` or `1d12h` into milliseconds.
 fn age(text: &str) -> Option<i64> {
     // Without a unit, `14:02:00` is a time of the day.
     let age = parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic))?;
     age.as_millis().try_into().ok()
 }
 
-/// Reads a date and a time. The year or the date may be left out, as in our own output.
+/// Parses a local date and time. The year or the date may be omitted, as in kat's own output.
 fn local(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
     // The parser would drop an offset, and the name of a time zone.
     let clock = text.rsplit([' ', 'T']).next().filter(|_| text.contains(':'));
@@ -83,12 +84,13 @@ fn zoned(millis: i64) -> ZonedDateTime {
     Timestamp::from_millisecond(millis).unwrap_or_default().to_zoned_datetime(TimeZone::system())
 }
 
-/// Writes a time with its offset, in a form that [`Moment::parse`] reads anywhere.
+/// Formats Unix milliseconds with the UTC offset, so that [`Moment::parse`] reads it in any zone.
 pub fn show_time(millis: i64) -> String {
     zoned(millis).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
-/// Writes a local time without its year, and without its date if that is not needed.
+/// Formats Unix milliseconds as a local time without the year. The date is omitted if it is today,
+/// unless `needs_date` is set.
 pub fn short_time(millis: i64, needs_date: bool) -> String {
     let time = zoned(millis);
     let has_date = needs_date || time.date() != ZonedDateTime::now().date();

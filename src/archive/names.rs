@@ -11,8 +11,8 @@
 //! TIMELINE/damaged-NAME                      a member could not read the object NAME
 //! ```
 //!
-//! The last three are marks, whose names say what readers need. An encrypted object ends in `.age`.
-//! A timeline is `NUMBER-CLUSTER-HISTORY`.
+//! The last three are marks: marker objects whose names say all that readers need. An encrypted
+//! object's name ends in `.age`. A timeline's name is `NUMBER-CLUSTER-HISTORY`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use jiff::tz::TimeZone;
 
 const TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
 const DAMAGED: &str = "damaged-";
-/// As in the store: there is room to add to a revision.
+/// The upper bound of a revision. As in the store, it leaves room to add to one without overflow.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,25 +49,27 @@ const KINDS: [(Kind, &str); 8] = [
     (Kind::Outlived, "outlived"),
 ];
 
-/// The order of the fields is that in which a restore applies objects.
+/// The parsed name of an archive object. Names sort in the order in which a restore applies
+/// objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     pub(crate) timeline: Arc<str>,
-    /// The last revision.
+    /// The last revision that the object covers.
     pub(crate) to: i64,
     /// The raft index at which leases and users were read.
     pub(crate) index: u64,
-    /// No revision of the object was written later, apart from the skew of the clocks.
+    /// The object's time, in Unix milliseconds. None of its revisions is later, apart from clock
+    /// skew.
     pub time: i64,
     pub(crate) kind: Kind,
-    /// The first revision of changes; otherwise `to + 1`.
+    /// The first revision of an object with changes. For other kinds it is `to + 1`.
     pub(crate) from: i64,
     pub(crate) is_encrypted: bool,
-    /// Whether this is the mark for the damage of the object.
+    /// Whether this names the object's damage marker, instead of the object itself.
     pub(crate) is_damage: bool,
 }
 
-/// An object and its size.
+/// An archive object's name, and its stored size in bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     pub name: Name,
@@ -75,7 +77,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Appends it to a listing, whose entries share the name of their timeline.
+    /// Appends this entry to a listing. Entries of one timeline share the allocation of its name.
     pub(crate) fn add_to(mut self, entries: &mut Vec<Entry>) {
         if let Some(last) = entries.last().filter(|it| it.name.timeline == self.name.timeline) {
             self.name.timeline = Arc::clone(&last.name.timeline);
@@ -85,7 +87,7 @@ impl Entry {
 }
 
 impl Name {
-    /// Reads a name; `None` for any other file.
+    /// Parses an object's name. Returns `None` for any file that is not an archive object.
     pub fn parse(text: &str) -> Option<Name> {
         let (timeline, file) = text.split_once('/').filter(|(it, _)| number_of(it).is_some())?;
         let (is_damage, file) = (file.starts_with(DAMAGED), file.trim_start_matches(DAMAGED));
@@ -109,7 +111,8 @@ impl Name {
         Name { kind, ..self.clone() }
     }
 
-    /// Returns the name of the mark for the damage of this object. A base and its state have one.
+    /// Returns the name of this object's damage marker. A base and its state object share one
+    /// marker.
     pub(crate) fn damage(&self) -> Name {
         let kind = if self.kind == Kind::State { Kind::Base } else { self.kind };
         Name { kind, is_damage: true, ..self.clone() }
@@ -119,7 +122,7 @@ impl Name {
         self.is_damage || self.kind >= Kind::Origin
     }
 
-    /// Tells whether the object has a revision.
+    /// Returns whether the object contains the changes of `revision`.
     pub(crate) fn holds(&self, revision: i64) -> bool {
         (self.from..=self.to).contains(&revision)
     }
@@ -140,12 +143,12 @@ impl fmt::Display for Name {
     }
 }
 
-/// Names a timeline. Members that begin one at the same time choose the same name.
+/// Formats a timeline's name. Members that begin a timeline at the same time choose the same name.
 pub(crate) fn timeline_name(number: u32, cluster: u64, history: u32) -> Arc<str> {
     format!("{number:04}-{cluster:016x}-{history:08x}").into()
 }
 
-/// Returns the number and the cluster of a timeline.
+/// Parses a timeline's name into its number and its cluster ID.
 pub(crate) fn number_of(timeline: &str) -> Option<(u32, u64)> {
     let mut parts = timeline.split('-');
     let number = parts.next()?.parse().ok().filter(|number| *number < u32::MAX)?;

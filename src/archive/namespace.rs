@@ -1,10 +1,10 @@
-//! The undo of a namespace of Kubernetes: which objects return, in which order, and whether they
-//! have stayed.
+//! Undoes the deletion of a Kubernetes namespace: chooses which objects are restored, in which
+//! order, and checks that they have stayed.
 //!
 //! Controllers react to each object as it returns. Two rules keep them from doing harm:
 //!
 //! - The namespace itself returns last. Until then the API server refuses to create objects in it,
-//!   so no controller takes the name of a claim or a secret that is still to come.
+//!   so no controller takes the name of a volume claim or a secret that is still to come.
 //! - An object returns after its owners, or the garbage collector would delete it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +21,9 @@ use kat_core::store::{KeyRange, Reader, key_text};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
-/// The revisions before the deletion of a namespace that are searched for deletions in it.
+/// How many revisions before a namespace's deletion are searched for deletions of its objects.
 const RECENT_REVISIONS: i64 = 5000;
-/// Owners may form a circle.
+/// The most levels of owner references that are followed, since owners may form a cycle.
 const DEPTH_MAX: usize = 16;
 
 /// Pods, and the resources that create pods. `controllers` are replication controllers.
@@ -37,12 +37,12 @@ const WORKLOADS: [&str; 8] = [
     "cronjobs",
     "controllers",
 ];
-/// Resources that younger objects often adopt, and that rarely own any.
+/// Resources whose objects are often adopted by a newer owner, and rarely own other objects.
 const ADOPTED: [&str; 3] = ["secrets", "configmaps", "persistentvolumeclaims"];
-/// Resources of which a controller's new object is as good as the old one.
+/// Resources for which an object that a controller recreates is as good as the old one.
 const REPLACEABLE: [&str; 3] = ["replicasets", "controllerrevisions", "leases"];
 
-/// The advice for a namespace that gets back objects of a resource.
+/// Advice for the operator, by the resource whose objects an undo restores.
 const NOTES: [(&str, &str); 3] = [
     (
         "services/specs",
@@ -68,7 +68,7 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// Returns the objects that the store does not have now, each with the reason.
+    /// Returns the keys of the expected objects that the store lacks now, each with the reason.
     pub fn lost(&self, reader: &Reader) -> BTreeMap<String, String> {
         let lost = |old: &KeyValue| Some((key_text(&old.key), self.loss(old, reader)?.to_owned()));
         self.objects.values().filter_map(lost).collect()
@@ -82,10 +82,10 @@ impl Expected {
         let resource = resource(&old.key, &self.namespace).unwrap_or_default();
         let is_readable = Metadata::read(&old.value).is_some();
         let Some(now) = get(0) else {
-            // An encrypted slice may be a controller's, which deletes it when its pods are gone.
+            // An encrypted EndpointSlice may be a controller's, and is deleted with its pods.
             return (is_readable || resource != "endpointslices").then_some("deleted");
         };
-        // An encrypted object that was updated is known by its first value, if the store has that.
+        // An updated, encrypted object is recognised by its first value, if the store has that.
         let is_updated = || {
             now.version > 1 && get(now.create_revision).is_none_or(|first| first.value == old.value)
         };
@@ -132,7 +132,7 @@ impl Planner<'_> {
         Ok(Expected { namespace: name.to_owned(), objects })
     }
 
-    /// Returns the last revision up to `last` that has removed the key of a namespace.
+    /// Returns the last revision up to `last` that deleted the namespace's own key.
     fn end_of_deletion(&self, own: &KeyRange, name: &str, last: i64) -> Result<i64> {
         let mut ended = None;
         self.past.newest_first(own, (0, last), &mut |it, _| {
@@ -161,7 +161,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Takes out the objects that controllers create again, and those that belong only to them.
+    /// Removes from `objects` those that controllers recreate, and those that only such objects
+    /// own.
     fn leave_to_controllers(&mut self, objects: &mut Keys, name: &str) {
         let (mut left, mut dependents) = (BTreeSet::new(), Vec::new());
         for _ in 0..DEPTH_MAX {
@@ -188,15 +189,15 @@ impl Planner<'_> {
         }
     }
 
-    /// Points to the revision at which the namespace had the most objects, if that is an earlier
-    /// one: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
+    /// Adds a note if the namespace had more objects shortly before its deletion, with that
+    /// revision: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
     fn note_recent_deletions(&mut self, name: &str, revisions: (i64, i64)) {
         let (mut changes, mut matters) = (Vec::new(), BTreeMap::new());
         let read = self.past.newest_first(&range_of(REGISTRY, true), revisions, &mut |it, _| {
             for kv in &it.keys {
                 let Some(resource) = resource(&kv.key, name) else { continue };
                 let key = key_text(&kv.key);
-                // A deletion has no value, so the resource decides until an older write does.
+                // A deletion has no value, so judge by the resource until an older write is found.
                 let is_routine = match kv.version {
                     0 => ["events", "pods", "endpointslices"].contains(&resource),
                     _ => is_recreated(resource, &kv.value),
@@ -233,7 +234,7 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the keys of a namespace in the order in which they return.
+/// Returns the keys of a namespace in the order in which they are restored.
 fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
     let (mut places, mut owners) = (Vec::new(), Vec::new());
     let (mut by_uid, mut unreadable) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
@@ -266,8 +267,8 @@ fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
     keys.into_iter().map(|(_, key)| key).collect()
 }
 
-/// Returns when an object returns, unless an owner delays it: data, custom resources, workloads,
-/// then encrypted objects, which any of those may own.
+/// Returns an object's rank in the restore order, unless an owner delays it: data, custom
+/// resources, workloads, then encrypted objects, which any of those may own. The namespace is last.
 fn stage(resource: &str, is_readable: bool) -> u8 {
     match is_readable {
         _ if resource == "namespaces" => 5,
@@ -278,7 +279,8 @@ fn stage(resource: &str, is_readable: bool) -> u8 {
     }
 }
 
-/// Whether two values are of one object. An encrypted object has no UID that can be read.
+/// Returns whether two values are the same Kubernetes object: equal, or with the same UID. An
+/// encrypted object has no readable UID.
 fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
     let uid =
         |kv: &KeyValue| Metadata::read(&kv.value).map(|it| it.uid).filter(|it| !it.is_empty());

@@ -28,32 +28,32 @@ use kat_wire::net::chunked::Chunked;
 const FORMAT: u32 = 1;
 /// The size limit of an object other than a base, before compression.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 256 << 20;
-/// The limit of its revisions, keys, leases and users together: each takes about 100 bytes of
-/// memory, even if it has 2 in the object.
+/// The most revisions, keys, leases and users in one object, in total. Each takes about 100 bytes
+/// of memory, even if it takes 2 in the object.
 pub(crate) const OBJECT_FIELDS_MAX: usize = 4 << 20;
-/// So many objects are fetched at a time, unless they have more bytes.
+/// The most objects that are fetched at a time. `BATCH_BYTES` limits their total size.
 const BATCH_OBJECTS: usize = 16;
 const BATCH_BYTES: u64 = 4 << 20;
-/// The beginning of an object that has the header of its encryption.
+/// How many leading bytes of an object a probe reads: enough for the encryption header.
 const HEAD_BYTES: u64 = 32 << 10;
 const HASH_BYTES: usize = 32;
 
-/// An archive; cheap to clone.
+/// A handle for reading and writing the objects of an archive. It is cheap to clone.
 #[derive(Clone)]
 pub struct Archive {
     pub settings: Settings,
     pub storage: Arc<dyn Storage>,
     pub host: Arc<dyn Host>,
-    /// The free bytes that a directory leaves on its disk.
+    /// The disk space, in bytes, that an archive in a directory must leave free.
     pub reserve: Arc<AtomicU64>,
-    /// The bytes of objects that a restore has to read, and has read.
+    /// The progress of a restore: the total bytes of objects to read, and the bytes read so far.
     pub progress: [Arc<AtomicU64>; 2],
     stop: CancellationToken,
 }
 
 impl Archive {
-    /// Prepares the access, and sends no request. All work on the archive ends soon after `stop`.
-    /// A request waits for a slow or failing bucket for minutes, as a restore needs it.
+    /// Opens an archive for reading, without sending a request. All work ends soon after `stop` is
+    /// cancelled. A request waits for a slow or failing bucket for minutes, as a restore requires.
     ///
     /// # Errors
     /// The key or the credentials are missing.
@@ -61,7 +61,7 @@ impl Archive {
         Archive::open_as(settings, Role::Reader, stop)
     }
 
-    /// Prepares the access with the time limits of a role.
+    /// Opens an archive with the timeouts and retries of a reader or a writer.
     ///
     /// # Errors
     /// The key or the credentials are missing.
@@ -100,23 +100,23 @@ impl Archive {
         entries.any(|entry| number_of(&entry.file_name().to_string_lossy()).is_some())
     }
 
-    /// Tells whether it has any object. This is quick also for a large archive.
+    /// Returns whether the archive has any object. This is fast even for a large archive.
     ///
     /// # Errors
-    /// Those of the directory or the bucket.
+    /// An error of the directory or the bucket.
     pub fn has_objects(&self) -> Result<bool> {
         self.storage.has_objects()
     }
 
-    /// Checks that the key opens the newest object of a timeline.
+    /// Checks that the archive key decrypts the newest object of a timeline.
     ///
     /// # Errors
-    /// It does not, or the archive cannot be read.
+    /// The key is wrong, or the archive cannot be read.
     pub fn check_access(&self, timeline: &Timeline) -> Result<()> {
         timeline.tip().map_or(Ok(()), |tip| self.read(tip).map(drop))
     }
 
-    /// Checks that the beginning of an object can be read, and that the key opens it.
+    /// Checks that the start of an object can be read, and that the archive key decrypts it.
     pub(crate) fn probe(&self, entry: &Entry) -> Result<()> {
         let (codec, name) = (Codec::of(&self.settings.key)?, &entry.name);
         let head = Entry { bytes: entry.bytes.min(HEAD_BYTES), ..entry.clone() };
@@ -124,7 +124,7 @@ impl Archive {
         codec.decode(name, Box::new(&head[..])).map(drop).map_err(|why| why.of(name))
     }
 
-    /// Returns a text that changes with the keys of the key file.
+    /// Returns a fingerprint of the keys that the key file has now.
     pub(crate) fn key_id(&self) -> Result<String> {
         Ok(Codec::of(&self.settings.key)?.id())
     }
@@ -137,14 +137,14 @@ impl Archive {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
     }
 
-    /// Names an object of this moment without revisions.
+    /// Returns the name for a new object without revisions, with the current time.
     pub(crate) fn name(&self, timeline: &Arc<str>, kind: Kind, to: i64, index: u64) -> Name {
         let (timeline, is_encrypted) = (Arc::clone(timeline), self.is_encrypted());
         let time = self.host.millis();
         Name { timeline, to, index, time, kind, from: to + 1, is_encrypted, is_damage: false }
     }
 
-    /// Writes an object without content.
+    /// Writes a marker: an object without content.
     pub(crate) fn mark(&self, name: Name) -> Result<Entry> {
         self.write(name, Object::default())
     }
@@ -154,7 +154,7 @@ impl Archive {
         self.upload(name, &mut |sink| sink.write_all(&bytes))
     }
 
-    /// Writes a snapshot with its hash at the end, and returns that hash too.
+    /// Uploads a base snapshot with its SHA-256 appended. Returns the object and that hash.
     pub(crate) fn write_base(
         &self,
         name: Name,
@@ -168,7 +168,8 @@ impl Archive {
         Ok((entry, hash))
     }
 
-    /// Appends the SHA-256 of all that `fill` writes, as a snapshot of etcd has it.
+    /// Writes the output of `fill` to `sink`, and appends its SHA-256 as in an etcd snapshot.
+    /// Returns the hash.
     pub(crate) fn hashed(
         &self,
         sink: &mut dyn Write,
@@ -225,7 +226,7 @@ impl Archive {
                 return Err(Error::damaged(&batch[0].name, "it is too large").of(&batch[0].name));
             }
             let mut fetched = match self.storage.read_all(batch) {
-                // One of them is gone, and it may not be needed.
+                // One object of the batch is gone, but may not be needed: fetch them one by one.
                 Err(why) if why.fault == Fault::Damaged => Vec::new().into_iter(),
                 fetched => fetched?.into_iter(),
             };
@@ -244,8 +245,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Copies the snapshot of a base, and checks that it is the one that its state names. zstd has
-    /// checked the content.
+    /// Copies a base's snapshot to `sink`, and checks that it ends with the hash that `state`
+    /// records. zstd's own checksum covers the content.
     pub(crate) fn read_base(
         &self,
         base: &Entry,
@@ -321,8 +322,8 @@ pub(crate) fn parse(name: &Name, plain: Bytes) -> Result<Object> {
     if is_valid { Ok(object) } else { Err(Error::damaged(name, "its revisions are invalid")) }
 }
 
-/// Counts the length-delimited fields of a message of an object, at a path of field numbers, and
-/// those of the messages in it that have lists. It stops at the first error, as decoding does.
+/// Counts the length-delimited fields of the protobuf message at `path` (field numbers) in an
+/// object, including nested messages that have lists. Stops at the first error, as decoding does.
 fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
     let mut count = 0;
     while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
@@ -332,7 +333,7 @@ fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
         }
         if wire_type == WireType::LengthDelimited {
             let length = prost::decode_length_delimiter(&mut content).unwrap_or(0);
-            // A revision, the state, and its accounts.
+            // The messages with lists: a revision, the state, and the state's users and roles.
             let has_lists = matches!((path, tag), ([], 3 | 5) | ([5], 4));
             let inside = if has_lists {
                 count_fields(&content[..length], &[path, &[tag]].concat())

@@ -1,6 +1,6 @@
 //! [`Past`]: the earlier revisions and states of a cluster, from its archive and from a member.
 //!
-//! The member comes first, and the archive is listed only for what the member lacks.
+//! The member's store is read first, and the archive is listed only for what the member lacks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,20 +30,20 @@ use tokio_util::sync::CancellationToken;
 
 use kat_proto::units::size;
 
-/// The keys and values of one state that are held in memory. An undo holds two.
+/// The memory limit, in bytes, for the keys and values of one past state. An undo holds two states.
 const STATE_BYTES_MAX: usize = 512 << 20;
-/// The store is read backwards in windows of so many revisions.
+/// The initial number of revisions per read when the store's history is walked backwards.
 const WINDOW: i64 = 64;
 
 pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
-/// Takes a revision, and a time that it is not after, if one is known.
+/// A callback that gets a revision, and an upper bound on its time in Unix milliseconds, if known.
 pub(crate) type Visit<'a> = dyn FnMut(Revision, Option<i64>) -> ControlFlow<()> + 'a;
 
-/// Lists the archive from some changes on. If the second argument is false, it fails unless the
-/// archive answers soon.
+/// A function that lists the archive back to a `Reach`. If its second argument is false, the
+/// listing is optional, and fails unless the archive answers soon.
 pub type Open = Box<dyn Fn(Reach, bool) -> Result<Listed>>;
 
-/// An archive, and its timelines.
+/// An archive with a listing of its timelines, and the cluster's own timeline among them.
 pub struct Listed {
     pub archive: Archive,
     pub own: Timeline,
@@ -53,9 +53,9 @@ pub struct Listed {
 pub struct Past {
     open: Option<Open>,
     listed: RefCell<Option<Rc<Listed>>>,
-    /// The failure for which the query does without the archive.
+    /// The archive's error, if the query continues without the archive.
     problem: RefCell<Option<Error>>,
-    /// Whether the query does without an archive that does not answer, even if it loses revisions.
+    /// Whether the query skips an archive that does not answer, even if revisions are then missing.
     pub(crate) is_impatient: Cell<bool>,
     replica: Option<Replica>,
     scratch: Scratch,
@@ -66,7 +66,7 @@ pub(crate) fn all_keys() -> KeyRange {
     KeyRange { from: Bytes::from_static(&[0]), to: None }
 }
 
-/// Returns the range of a key or a prefix, in which `\xNN` stands for any byte.
+/// Returns the range of a key or a prefix, in which `\xNN` escapes a byte.
 pub(crate) fn range_of(key: &str, is_prefix: bool) -> KeyRange {
     let from = Bytes::from(parse_key_text(key));
     if !is_prefix {
@@ -77,13 +77,13 @@ pub(crate) fn range_of(key: &str, is_prefix: bool) -> KeyRange {
     KeyRange { from: from.max(all_keys().from), to }
 }
 
-/// Returns the smallest range that has some keys.
+/// Returns the smallest range that contains all of `keys`, or `None` if there are none.
 pub(crate) fn span<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
     let (first, last) = keys.keys().next().zip(keys.keys().next_back())?;
     Some(KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) })
 }
 
-/// Visits the keys of a range at a revision of the store; false if that is compacted.
+/// Visits the store's keys in a range at a revision. Returns false if the revision is compacted.
 pub(crate) fn scan_store(
     reader: &Reader,
     range: &KeyRange,
@@ -104,7 +104,7 @@ pub(crate) fn scan_store(
 }
 
 impl Past {
-    /// The past of a member, which may have an archive.
+    /// Creates a reader of a member's past revisions. `open` lists the archive, if there is one.
     pub fn new(
         replica: Option<Replica>,
         open: Option<Open>,
@@ -115,10 +115,10 @@ impl Past {
         Past { open, listed, problem, is_impatient, replica, scratch, stop }
     }
 
-    /// The past of an archive without its cluster, for a query that begins with this reach.
+    /// Creates a reader of an archive without its cluster, and lists the archive back to `reach`.
     ///
     /// # Errors
-    /// The archive cannot be listed, or the timeline is not clear.
+    /// The archive cannot be listed, or the timeline is ambiguous.
     pub fn of_archive(
         archive: Archive,
         (timeline, reach): (Option<String>, Reach),
@@ -139,7 +139,7 @@ impl Past {
         self.replica.as_ref().map(|it| it.reader().revision()).or_else(archived).unwrap_or(0)
     }
 
-    /// Says why the query has done without an archive, if it has.
+    /// Returns why the query ran without an archive, if it did.
     pub(crate) fn lack(&self) -> Option<String> {
         let problem = self.problem.borrow();
         let problem = problem.as_ref().map(|why| format!("The archive cannot be read ({why})"));
@@ -150,8 +150,8 @@ impl Past {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
     }
 
-    /// Returns a listing with this reach; `None` without an archive, or if one that is not
-    /// `needed` does not answer.
+    /// Returns a listing that goes back to `reach`. Returns `None` if there is no archive, or if it
+    /// does not answer and `is_needed` is false.
     fn list(&self, reach: Reach, is_needed: bool) -> Result<Option<Rc<Listed>>> {
         let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
         let Some(open) =
@@ -162,7 +162,7 @@ impl Past {
         let known = self.listed.borrow().clone();
         let reach = match (known.as_ref().map(|it| (&it.own, it.own.listed_after)), reach) {
             (None, _) => reach,
-            // The member may have forgotten what was uploaded since.
+            // The member may have dropped revisions that were uploaded after the listing.
             (Some((own, _)), Reach::Revision(at))
                 if at > own.known_revision() && self.replica.is_some() =>
             {
@@ -182,7 +182,7 @@ impl Past {
         Ok(self.listed.borrow().clone())
     }
 
-    /// Notes the failure of an archive that the query can do without.
+    /// Records an archive error and returns `None`, if the query can do without the archive.
     fn tolerate<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
         self.check_stop()?;
         if is_needed && !self.is_impatient.get() || self.replica.is_none() {
@@ -191,8 +191,8 @@ impl Past {
         Ok(outcome.map_err(|why| self.problem.replace(Some(why))).ok())
     }
 
-    /// Visits the revisions from `last` down to `first` that change a range. Returns those among
-    /// them that are not known any more, as far as it has come.
+    /// Visits the revisions within `bounds` that change a key range, the newest first. Returns the
+    /// gaps that it has passed: the revision ranges that neither the member nor the archive has.
     pub(crate) fn newest_first(
         &self,
         range: &KeyRange,
@@ -202,8 +202,8 @@ impl Past {
         self.walk(range, bounds, false, visit)
     }
 
-    /// Does the same. With `wants_times` it reads the archive for the revisions whose times and
-    /// authors the member has forgotten.
+    /// Visits revisions like `newest_first`. With `wants_times`, also reads the archive for
+    /// revisions whose times and authors the member no longer has.
     pub(crate) fn walk(
         &self,
         range: &KeyRange,
@@ -237,7 +237,7 @@ impl Past {
                 Some(listed) => {
                     let read =
                         visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
-                    // Damage that the status shows is a gap here too.
+                    // Damage that is already marked counts as a gap, as it does in the status.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
                     let known = blamed.filter(|name| listed.own.marks.contains(&name.damage()));
                     let read =
@@ -249,7 +249,7 @@ impl Past {
                     let until =
                         if next >= preferred { preferred } else { stored.max(archived + 1) };
                     let flow = self.visit_store(range, (first.max(until), &mut next), visit)?;
-                    // A compaction or an upload has taken the next revision from the member.
+                    // A compaction or an upload may have dropped the member's next revision.
                     lost = if next == before { next } else { lost };
                     flow
                 }
@@ -266,7 +266,8 @@ impl Past {
         Ok(gaps)
     }
 
-    /// Visits what the member has, and lowers `last` to the revision before that.
+    /// Visits the member's revisions from `last` down to `first`, and lowers `last` past those
+    /// visited.
     fn visit_store(
         &self,
         range: &KeyRange,
@@ -292,7 +293,8 @@ impl Past {
                     }
                 }
             }
-            // A quiet range takes few windows, and a busy one little memory.
+            // Adapt the window, so that a quiet range needs few reads, and a busy one little
+            // memory.
             window = if found.len() < 16 { (2 * window).min(WINDOW << 10) } else { WINDOW };
             for revision in found.into_iter().rev() {
                 let time = Some(revision.millis).filter(|millis| *millis != 0);
@@ -305,7 +307,7 @@ impl Past {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Places a time among the revisions of the archive and of the member.
+    /// Finds the revisions that may have been current at `time`, from the archive and the member.
     pub(crate) fn place(&self, time: i64) -> Result<Place> {
         let times = self.replica.iter().flat_map(|it| it.journal().times());
         let mut stamps: Vec<_> = times.map(|(at, millis)| Stamp::of_write(at, millis)).collect();
@@ -352,7 +354,7 @@ impl Past {
         Err(Fault::NotCovered.error(what, "choose another time; see kat-agent archive status"))
     }
 
-    /// Adds to the lack of a revision or a time which other timeline has it.
+    /// Extends a `NotCovered` error with the name of another timeline that has the moment, if any.
     pub(crate) fn refer(&self, moment: Moment, why: Error) -> Error {
         let has_it = |it: &&Timeline| match moment {
             Moment::Revision(revision) => has(it, revision),
@@ -374,7 +376,7 @@ impl Past {
         Fault::NotCovered.error(what, fix)
     }
 
-    /// Returns some keys of a range as they were at a revision.
+    /// Returns the keys of a range that `is_wanted` selects, as they were at a revision.
     pub(crate) fn state(
         &self,
         range: &KeyRange,
@@ -418,7 +420,7 @@ impl Past {
         Ok(state.keys)
     }
 
-    /// Returns the keys of these names as they were at a revision.
+    /// Returns the key-values for the keys of `names`, as they were at a revision.
     pub(crate) fn values<T>(&self, names: &BTreeMap<Bytes, T>, revision: i64) -> Result<Keys> {
         let Some(range) = span(names) else { return Ok(Keys::new()) };
         if let Some(replica) = &self.replica {
@@ -441,7 +443,7 @@ impl Past {
     }
 }
 
-/// Visits objects as far as they join, and lowers `next` to the revision before them.
+/// Visits the revisions of contiguous objects from `next` downwards, and lowers `next` past them.
 fn visit_objects(
     archive: &Archive,
     objects: &[&Entry],
@@ -471,7 +473,7 @@ fn visit_objects(
     Ok(flow)
 }
 
-/// Keys in memory, within the limit.
+/// The key-values of a past state, collected in memory up to a size limit.
 #[derive(Default)]
 struct Collected {
     keys: Keys,
@@ -483,7 +485,7 @@ impl Collected {
         let weight = |kv: &KeyValue| 200 + kv.key.len() + kv.value.len();
         self.bytes -= self.keys.remove(&kv.key).as_ref().map_or(0, weight);
         if kv.version != 0 {
-            // Copies: the parts of an object would keep all of it in memory.
+            // Copied, because slices of an object would keep all of it in memory.
             let (key, value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
             self.bytes += weight(kv);
             self.keys.insert(key.clone(), KeyValue { key, value, ..*kv });

@@ -1,4 +1,4 @@
-//! Reads a base and the changes after it up to a revision: every state comes from here.
+//! Replays a base and the changes after it up to a revision. Every archived state is read this way.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,38 +17,39 @@ use crate::timeline::Timeline;
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Accounts, Object, Revision, State};
 
-/// The length of the key of a row in etcd's bucket `key`. That of a deletion has a byte more.
+/// The key length of a row in etcd's bbolt bucket `key`. A tombstone's key has one byte more.
 pub(crate) const ROW_KEY_BYTES: usize = 17;
 
-/// Takes the bucket, the key and the value of a row.
+/// A callback that gets the bbolt bucket, the key and the value of a row.
 type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> io::Result<()> + 'a;
 
-/// The objects of one state.
+/// Reconstructs the state at one revision from a base snapshot and the changes after it.
 pub(crate) struct Replay<'a> {
     archive: &'a Archive,
     pub(crate) base: &'a Entry,
     changes: Vec<&'a Entry>,
-    /// The snapshot of the base.
+    /// A temporary file with the base's snapshot.
     file: File,
     revision: i64,
     until: i64,
-    /// False if the listing may lack changes of leases and users; then they are left out.
+    /// False if the listing may lack changes of leases and users. Such changes are then not
+    /// applied.
     has_all: bool,
     pub(crate) held: Held,
 }
 
-/// The leases and users so far.
+/// The leases and users that a replay has accumulated so far.
 #[derive(Default)]
 pub(crate) struct Held {
     index: u64,
     pub(crate) leases: BTreeMap<i64, i64>,
-    /// The TTLs of all leases that were met, also of those that have ended.
+    /// The TTL, in seconds, of each lease that was seen, including leases that have ended.
     pub(crate) ttls: BTreeMap<i64, i64>,
     pub(crate) accounts: Accounts,
 }
 
 impl<'a> Replay<'a> {
-    /// Fetches the base for a revision. Leases and users will be those of the time `until`.
+    /// Downloads the base for `revision`. Leases and users will be replayed up to the time `until`.
     pub(crate) fn begin(
         archive: &'a Archive,
         timeline: &'a Timeline,
@@ -104,7 +105,7 @@ impl<'a> Replay<'a> {
         let mut seen = Seen::of(reached, &self.changes);
         self.archive.read_each(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
-            // Otherwise a later object covers these revisions.
+            // An object that does not continue from `reached` is covered by a later object.
             if name.from <= reached + 1 {
                 seen.check(name, &revisions)?;
                 let is_new = |it: &Revision| (reached + 1..=last).contains(&it.revision);
@@ -123,8 +124,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// The checksums of the revisions after a base, if objects overlap. Those of two members are equal,
-/// and those of a cluster and its copy are not.
+/// The checksums of the revisions after a base, kept if objects overlap. Two members of a cluster
+/// write equal revisions, but a cluster and its copy do not.
 struct Seen {
     base: i64,
     sums: Option<Vec<u64>>,
@@ -154,7 +155,7 @@ impl Seen {
     }
 }
 
-/// Checks that the leases and users of an object build on those at an index.
+/// Checks that an object's lease and user changes need no state later than the raft index `index`.
 pub(crate) fn follows(name: &Name, state: &State, index: u64) -> Result<()> {
     if state.since <= index {
         return Ok(());
@@ -182,7 +183,7 @@ impl Held {
     }
 }
 
-/// The fields of a `KeyValue` that decide whether it lives.
+/// The fields of a `KeyValue` that a replay needs to track live keys: the key and the lease.
 #[derive(prost::Message)]
 pub(crate) struct Head {
     #[prost(bytes = "bytes", tag = "1")]
@@ -191,7 +192,7 @@ pub(crate) struct Head {
     pub(crate) lease: i64,
 }
 
-/// Says that a timeline lacks a revision or a time, and what it has.
+/// Returns the error for a revision or time that a timeline lacks, with the ranges that it has.
 pub(crate) fn not_covered(timeline: &Timeline, wanted: &str) -> Error {
     const SPANS_MAX: usize = 5;
     let show = crate::moment::show_time;

@@ -21,11 +21,12 @@ use crate::timeline::Timeline;
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Lease, Row};
 
-/// The distance to the highest archived revision. Clients may have seen the writes that were lost.
+/// How far a restore raises the revision above the highest archived one. Clients may have seen
+/// later writes that were lost.
 pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
-/// The TTL of a lease that began and ended while no member could record it.
+/// The TTL, in seconds, for a lease that began and ended while no member could record it.
 const TTL_UNKNOWN: i64 = 60;
-/// The size limit of the buckets that pass from the base unchanged.
+/// The size limit of the bbolt buckets that a restore copies unchanged from the base.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,7 +40,7 @@ pub struct Restored {
     pub users: usize,
 }
 
-/// Returns the newest CA and revocations of a timeline; none if it is not encrypted.
+/// Returns a timeline's newest CA and revocation files. An unencrypted timeline has none.
 ///
 /// # Errors
 /// The object cannot be read.
@@ -48,11 +49,11 @@ pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
     newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read(entry)?.files))
 }
 
-/// The last row of each key that exists, by a hash of the key.
+/// Tracks the latest row of each live key during a restore, by a hash of the key.
 #[derive(Default)]
 struct Live {
     hashers: [RandomState; 2],
-    /// The number of the row, and its lease.
+    /// For each key's hash, the ordinal of its latest row, and its lease ID.
     keys: HashMap<[u64; 2], (usize, i64)>,
     rows: usize,
 }
@@ -72,7 +73,7 @@ impl Live {
 
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Writes the snapshot of a point. After an error the sink has no whole snapshot.
+/// Writes the state at `point` to `sink` as an etcd snapshot. After an error it is incomplete.
 ///
 /// # Errors
 /// An object is missing or damaged, or a file cannot be written.
@@ -122,7 +123,7 @@ pub fn restore(
     Ok(Restored { timeline, revision, revision_after, keys, leases, users })
 }
 
-/// Takes the keys of the base, and returns the buckets that a snapshot copies from it.
+/// Adds the base's keys to `live`, and returns the bbolt buckets that a restore copies unchanged.
 fn read_base(replay: &Replay<'_>, live: &mut Live) -> Result<BTreeMap<Vec<u8>, Bucket>> {
     let copied = ["cluster", "members", "members_removed", "meta"];
     let mut buckets = BTreeMap::from(copied.map(|name| (name.as_bytes().to_vec(), Bucket::new())));
@@ -146,7 +147,7 @@ fn read_base(replay: &Replay<'_>, live: &mut Live) -> Result<BTreeMap<Vec<u8>, B
     Ok(buckets)
 }
 
-/// Adds leases, users and the raised revision, and returns which rows are live.
+/// Adds leases, users and the raised revision to `buckets`. Returns, per row, whether it is live.
 fn complete(
     buckets: &mut BTreeMap<Vec<u8>, Bucket>,
     live: Live,
@@ -160,7 +161,7 @@ fn complete(
         leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(TTL_UNKNOWN));
     });
     leases.remove(&0);
-    // Our `Lease` is etcd's without the remaining TTL, so each begins anew.
+    // Our `Lease` is etcd's message without the remaining TTL, so each lease gets its full TTL.
     let lease =
         |(id, ttl): (i64, i64)| (id.to_be_bytes().to_vec(), Lease { id, ttl }.encode_to_vec());
     let of = |rows: &[Row]| {

@@ -4,16 +4,18 @@
 //! sum of the steps in which the times of the later objects have advanced.
 //!
 //! A step back, a step of more than 26 hours, and the longest other step do not count. So downtime
-//! or a wrong clock keeps objects longer. Only several jumps forward, of up to 26 hours each, can
-//! pass for elapsed time.
+//! or a wrong clock keeps objects longer. Only several forward jumps, of up to 26 hours each, can
+//! be mistaken for elapsed time.
 
 use crate::names::{Entry, Kind, Name};
 use crate::timeline::Timeline;
 
-/// A cluster verifies its archive daily. So a longer step is downtime or a wrong clock.
+/// The longest gap between two objects' times that counts towards an age. A cluster verifies its
+/// archive daily, so a longer gap is downtime or a wrong clock.
 const STEP_MILLIS_MAX: i64 = 26 * 3_600_000;
 
-/// Returns the objects that no state of the retention needs. The last verified base stays.
+/// Returns the objects that no state within `retention` milliseconds needs. The last verified base
+/// is kept.
 pub(crate) fn expired(timeline: &Timeline, retention: i64, now: i64) -> Vec<Name> {
     let verified = timeline.all(Kind::Verified).next_back().map(|it| &it.name);
     let is_verified = |name: &Name| {
@@ -30,19 +32,19 @@ fn last_base_of_age(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry
     let (mut earliest, mut age, mut longest, mut later) = (now, 0, 0, None);
     timeline.entries.iter().rev().find(|entry| {
         let Name { to, index, kind, .. } = entry.name;
-        // A check has the index of its base, so it may be younger than changes that follow it.
+        // A verification has its base's index, so it may be newer than changes that sort after it.
         if kind < Kind::Verified {
             later = Some((to, index));
         } else if later.is_some_and(|later| later.0 == to && later.1 > index) {
             return false;
         }
-        // A time after that of a later object is wrong, and adds nothing.
+        // A time that is after a later object's time is wrong, and adds nothing.
         let step = (earliest - entry.name.time).max(0);
         earliest -= step;
         if step <= STEP_MILLIS_MAX {
             (age, longest) = (age + step, longest.max(step));
         }
-        // A shorter jump of a clock lies within one step.
+        // The longest step is subtracted: a clock jump of under 26 hours lies within one step.
         age - longest >= wanted
             && kind == Kind::Base
             && timeline.is_intact(entry)
@@ -50,8 +52,8 @@ fn last_base_of_age(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry
     })
 }
 
-/// Returns the objects before a base. The bases come first, so an interrupted deletion leaves none
-/// whose changes are missing; and the marks of damage last.
+/// Returns the objects that precede `base`, in the order for deletion. Bases come first, so an
+/// interrupted deletion leaves no base without its changes. Damage markers come last.
 pub(crate) fn before(timeline: &Timeline, base: &Entry) -> Vec<Name> {
     let (files, check) = (timeline.all(Kind::Files).next_back(), timeline.last_check());
     let older = timeline.entries.iter().take_while(|entry| *entry < base);
@@ -70,7 +72,7 @@ mod tests {
 
     const DAY: i64 = 86_400_000;
 
-    /// Returns the first base that is left of those of these days, with a retention of two.
+    /// Expires bases written on `days`, with a retention of two days. Returns the first base left.
     fn first_left(days: &[i64], now: i64) -> i64 {
         let words = (1..).zip(days).map(|(at, day)| format!("b{at}@{}", day * DAY));
         let mut timeline = timeline(&words.collect::<Vec<_>>().join(" "));

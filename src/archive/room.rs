@@ -1,4 +1,4 @@
-//! Files that leave room for the store on its disk, and [`Scratch`], the place for temporary ones.
+//! Files that leave a reserve of disk space to the store, and [`Scratch`], for temporary files.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -8,18 +8,18 @@ use crate::error::{Error, Fault, Result};
 use kat_core::engine::{Space, free_bytes};
 use kat_proto::units::size;
 
-/// A file looks at the free space once for so many bytes.
+/// The bytes written to a file between two checks of the disk's free space.
 const CHECK_BYTES: u64 = 4 << 20;
 
-/// The directory for temporary files, which have no name.
+/// The directory for the archive's unnamed temporary files, and the space they must leave free.
 #[derive(Clone, Debug)]
 pub struct Scratch {
     pub directory: PathBuf,
-    /// The free bytes that they leave.
+    /// The disk space, in bytes, that temporary files must leave free.
     pub reserve: u64,
 }
 
-/// A file that fails before the free space of its disk falls below a reserve.
+/// A file whose writes fail once the free space of its disk is below a reserve.
 pub(crate) struct Guarded {
     pub(crate) file: File,
     reserve: u64,
@@ -33,7 +33,7 @@ pub(crate) fn reserve(total: u64, store_bytes: u64) -> u64 {
 }
 
 impl Scratch {
-    /// The place in the data directory of a store of this size.
+    /// Puts temporary files in the data directory, with the reserve for a store of `store_bytes`.
     pub fn beside_store(data_dir: &Path, store_bytes: i64) -> Scratch {
         let total = Space::at(data_dir).map_or(0, |space| space.total);
         Scratch {

@@ -1,12 +1,13 @@
-//! [`Schedule`]: decides when the writer begins a base.
+//! [`Schedule`]: decides when the writer starts uploading a base (a full snapshot).
 //!
-//! The age of a base is measured on both clocks of this writer: from when it first saw the base, if
-//! the name has a time of another clock. So a wrong time delays nothing, and two members with
-//! different clocks do not answer each base with another one.
+//! A base's age is measured on both the wall clock and the uptime of this writer. If the time in
+//! its name is from another clock, the age counts from when the writer first saw the base. So a
+//! wrong time delays nothing, and two members with different clocks do not keep replacing each
+//! other's bases.
 //!
 //! A base is due every 6 hours if the store has changed, or after changes of twice the store's
-//! size. A base also ends a gap, and replaces one that is damaged or has failed its verification.
-//! On a crowded disk, `shortage.rs` demands one earlier.
+//! size. A base also ends a gap, and replaces a base that is damaged or has failed its
+//! verification. When the disk is low on space, `shortage.rs` demands a base earlier.
 
 use std::time::Duration;
 
@@ -15,33 +16,35 @@ use crate::host::Host;
 use crate::names::{Kind, Name};
 use crate::timeline::Timeline;
 
-/// The age of a base, or the least changes after it, at which the next one is due.
+/// The age of a base at which the next one is due. `AFTER_BYTES_MIN` is the least volume of changes
+/// that makes one due earlier.
 const EVERY: Duration = Duration::from_secs(6 * 3600);
 const AFTER_BYTES_MIN: u64 = 64 << 20;
-/// Right clocks differ by less: a join refuses more.
+/// The most that correct clocks differ, in milliseconds. A join refuses a greater skew.
 const SKEW_MILLIS: i64 = 60_000;
-/// The longest pause after a base that has failed.
+/// The longest delay before a failed base upload is retried.
 const FAILED_PAUSE_MAX: Duration = Duration::from_secs(1800);
-/// The pause after one that gave way to a nearly full store.
+/// The delay before retrying a base upload that was aborted because the store was nearly full.
 const POSTPONED_PAUSE: Duration = Duration::from_secs(60);
-/// The first pause between bases that cannot be read. It doubles with each one.
+/// The initial backoff between bases that turn out unreadable. It doubles with each such base.
 const WASTED_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Schedule {
-    /// The newest base, and the time of day and the uptime from which its age counts.
+    /// The newest base, with the wall-clock time (in milliseconds) and uptime from which its age
+    /// counts.
     newest: Option<(Name, i64, Duration)>,
-    /// The changes since.
+    /// The bytes of changes that were uploaded since the newest base.
     pub(crate) bytes: u64,
     pub(crate) is_demanded: bool,
     failure: Option<Error>,
-    /// The bases in a row that could not be read.
+    /// The number of consecutive bases that could not be read.
     wasted: u32,
     not_before: Duration,
 }
 
 impl Schedule {
-    /// The schedule of a writer that takes over a timeline.
+    /// Creates the schedule of a writer that takes over an existing timeline.
     pub(crate) fn resume(own: &Timeline, host: &(dyn Host + 'static)) -> Schedule {
         let Some(base) = own.bases().next_back() else { return Schedule::default() };
         let after = own.all(Kind::Changes).filter(|it| it.name.to > base.name.to);
@@ -57,13 +60,13 @@ impl Schedule {
         }
     }
 
-    /// Notes the newest base of any writer, and returns whether it is another one than before.
+    /// Records the newest base of any writer. Returns whether it differs from the one known before.
     pub(crate) fn take_new_base(&mut self, own: &Timeline, host: &(dyn Host + 'static)) -> bool {
         let known = self.newest.as_ref().map(|(name, ..)| name);
         let Some(base) = own.bases().next_back().filter(|it| Some(&it.name) != known) else {
             return false;
         };
-        // Its own time counts if this writer's clock could have given that.
+        // Use the base's own time if this writer's clock could have produced it.
         let (earliest, now) = (self.newest.as_ref().map_or(0, |it| it.1), host.millis());
         let is_plausible = (earliest - SKEW_MILLIS..=now).contains(&base.name.time);
         let millis = if is_plausible { base.name.time } else { now };
@@ -71,7 +74,7 @@ impl Schedule {
         true
     }
 
-    /// Tells whether a base begins now.
+    /// Returns whether a base upload should start now, and if so records the start.
     pub(crate) fn begins(
         &mut self,
         own: &Timeline,
@@ -105,7 +108,7 @@ impl Schedule {
             // Short attempts take at most a fifth of the time.
             let pause = match self.was_postponed() {
                 true => POSTPONED_PAUSE,
-                // `shortage.rs` makes more room now, and until then no changes fit either.
+                // Retry at once: `shortage.rs` frees space now, and no changes fit until then.
                 false if is_first && failure.is_some_and(Error::is_overflow) => Duration::ZERO,
                 false => FAILED_PAUSE_MAX.min(4 * took),
             };
@@ -114,17 +117,17 @@ impl Schedule {
         }
     }
 
-    /// Tells whether the next base has to wait.
+    /// Returns whether the next base upload has to wait for a backoff.
     pub(crate) fn is_pausing(&self, now: Duration) -> bool {
         now < self.not_before
     }
 
-    /// Tells whether the last base was postponed. The next one then runs to its end.
+    /// Returns whether the last base was postponed. The next base may then not be postponed again.
     pub(crate) fn was_postponed(&self) -> bool {
         self.failure.as_ref().is_some_and(|why| why.is_postponed)
     }
 
-    /// The failure of the last base, while another one is due.
+    /// Returns the error of the last base upload, for as long as another base is due.
     pub(crate) fn failure(&self) -> Option<&Error> {
         self.failure.as_ref()
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The variables of the URL, the key file, the credentials and the retention.
+/// The environment variables for the archive's URL, key file, credentials and retention.
 pub const VARIABLES: [&str; 4] = [
     "KAT_ARCHIVE",
     "KAT_ARCHIVE_KEY_FILE",
@@ -20,7 +20,7 @@ pub enum Location {
     /// The directory [`Location::LOCAL`] in the data directory.
     Local,
     Directory(PathBuf),
-    /// The prefix has no slash at either end.
+    /// An S3 bucket and a key prefix. The prefix has no slash at either end.
     Bucket {
         name: String,
         prefix: String,
@@ -37,9 +37,9 @@ pub enum Key {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
-    /// The variables `AWS_*`.
+    /// Credentials from the `AWS_*` environment variables, or else from the default AWS file.
     Environment,
-    /// The metadata service of the cloud.
+    /// Credentials from the cloud's instance metadata service.
     Metadata,
     File(PathBuf),
 }
@@ -53,8 +53,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads the values of [`VARIABLES`]; an empty one has its default. Without a URL there is no
-    /// archive.
+    /// Parses the values of [`VARIABLES`]. An empty value takes its default. Returns `None` if the
+    /// URL is empty or `off`.
     ///
     /// # Errors
     /// A value is invalid.
@@ -83,10 +83,10 @@ impl Settings {
         Ok(Some(Settings { location: url.parse()?, key, credentials, retention_days }))
     }
 
-    /// Does the same for a member, which writes.
+    /// Parses the settings like `parse`, for a member that will write to the archive.
     ///
     /// # Errors
-    /// A value is invalid, or a bucket has no key.
+    /// A value is invalid, or the key setting for a bucket is missing.
     pub fn of_member(values: [&str; 4]) -> Result<Option<Settings>, String> {
         match Settings::parse(values)? {
             Some(Settings { location: Location::Bucket { .. }, key: Key::Unset, .. }) => {
@@ -119,7 +119,7 @@ impl Location {
 impl FromStr for Location {
     type Err = String;
 
-    /// The error does not repeat the text, which may hold a password.
+    /// Parses a location. The error does not repeat the text, which may hold a password.
     fn from_str(text: &str) -> Result<Location, String> {
         const FORMS: &str = "the archive must be s3://BUCKET/PREFIX, a directory, or local";
         let scheme = text.split_once(':').filter(|(scheme, _)| !scheme.contains('/'));

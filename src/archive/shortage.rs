@@ -1,8 +1,8 @@
 //! [`Shortage`]: keeps an archive on the store's disk up to date while that disk is short of space.
 //!
-//! The archive leaves a reserve to the store. It may borrow half of that reserve if it can repay
-//! the loan: a new base takes the place of all older objects. Otherwise it pauses, and reports the
-//! space that it needs. It deletes in this order:
+//! The archive leaves a reserve of free space to the store. It may use half of that reserve
+//! temporarily, if a new base will then replace all older objects. Otherwise it pauses, and reports
+//! the space that it needs. It deletes in this order:
 //!
 //! 1. the oldest base and its changes, after the next base has been read back, unless the store
 //!    itself is about to fail;
@@ -21,17 +21,19 @@ use crate::timeline::Timeline;
 use crate::{damage, retention, room};
 use kat_proto::units::size;
 
-/// A shortage that is not severe deletes nothing before this time.
+/// How long a shortage of disk space must last before objects are deleted, unless it is severe.
 const SHORT_FOR: Duration = Duration::from_secs(30);
-/// To delete a smaller archive would not help the store, unless the reserve is small too.
+/// The archive size below which deleting objects would not help the store, unless the reserve is
+/// small too.
 const WORTH_DELETING_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct Shortage {
     since: Option<Duration>,
-    /// The space that the archive needs for its next base, if it cannot make that room itself.
+    /// The error that names the space needed for the next base, if the archive cannot free it
+    /// itself.
     lack: Option<Error>,
-    /// Whether the archive shares the disk, and can make room for a base now.
+    /// Whether the archive shares the store's disk, and can free enough space for a base now.
     pub(crate) has_room_for_base: bool,
     /// Whether a new base should begin now, to replace older objects.
     pub(crate) wants_base: bool,
@@ -45,12 +47,13 @@ pub(crate) struct Activity {
     pub(crate) is_writing_base: bool,
     /// Whether the last base failed for lack of space.
     pub(crate) base_overflowed: bool,
-    /// Whether a listing runs. It would take deleted changes for lost ones.
+    /// Whether a listing is running. It would mistake deleted changes for lost ones.
     pub(crate) is_listing: bool,
 }
 
 impl Shortage {
-    /// Makes room, and fails if the archive has to pause. `can_write_base` may take long.
+    /// Deletes archive objects to free disk space for the store, and fails if the archive has to
+    /// pause. `can_write_base` may be slow.
     pub(crate) fn give_way(
         &mut self,
         archive: &Archive,
@@ -112,7 +115,7 @@ impl Shortage {
         self.lack.clone().filter(|_| free() < reserve).map_or(Ok(()), Err)
     }
 
-    /// Replaces a failure for lack of space with one that names the amount.
+    /// Replaces an out-of-space error with one that says how much space to free.
     pub(crate) fn explain(&self, why: &Error) -> Error {
         self.lack.as_ref().filter(|_| why.is_overflow()).unwrap_or(why).clone()
     }
@@ -127,7 +130,7 @@ fn bytes(own: &Timeline) -> u64 {
 }
 
 /// Returns the newest changes and unusable bases that add up to `wanted` bytes. The newest come
-/// first, so an interrupted deletion leaves no hole.
+/// first, so an interrupted deletion leaves no gap.
 fn newest(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
     let is_kept = |it: &Entry| kept.is_some_and(|base| it.name.with(Kind::Base) == base.name);
     let spare = own.entries.iter().rev().filter(|it| it.name.kind <= Kind::Changes && !is_kept(it));

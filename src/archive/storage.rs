@@ -9,38 +9,38 @@ use crate::names::{Entry, Name};
 
 pub type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
 
-/// The user of a storage, which decides how long a request may fail.
+/// Whether an archive is opened to read or to write, which decides timeouts and retries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// A restore or a query. One failed request ends all its work, so it waits long.
+    /// A restore or a query. One failed request ends all its work, so it retries for a long time.
     Reader,
-    /// A member's uploads. It reports a failure soon, and tries again in its next turn.
+    /// A member's uploads. The writer reports a failure soon, and retries in its next round.
     Writer,
 }
 
 pub trait Storage: Send + Sync {
-    /// Lists the objects that have our names. A storage that lists in pages, in the order of the
-    /// names, calls `skip` with the entries of each page but the last. If that returns a text, the
-    /// listing may leave out the names up to it.
+    /// Lists the objects that have valid archive names. A storage that lists in pages, sorted by
+    /// name, calls `skip` with the entries of each page but the last. If `skip` returns a name, the
+    /// listing may omit the names up to it.
     fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>>;
 
-    /// Tells whether there is any, without a whole listing.
+    /// Returns whether there is any archive object, without a full listing.
     fn has_objects(&self) -> Result<bool>;
 
-    /// Opens an object of any size.
+    /// Opens an object of any size as a stream.
     fn open(&self, entry: &Entry) -> Result<Box<dyn Read + '_>>;
 
-    /// Reads some small objects.
+    /// Reads several small objects into memory.
     fn read_all(&self, entries: &[&Entry]) -> Result<Vec<Bytes>>;
 
-    /// Begins an object. It does not exist before [`Upload::finish`].
+    /// Starts writing an object, which does not exist before [`Upload::finish`].
     fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>>;
 
-    /// Deletes objects in their order. A missing one is no error.
+    /// Deletes objects in the given order. A missing object is not an error.
     fn delete(&self, names: &[Name]) -> Result<()>;
 }
 
 pub trait Upload: Write {
-    /// Makes the object durable and visible, and returns its size.
+    /// Makes the object durable and visible, and returns its size in bytes.
     fn finish(self: Box<Self>) -> Result<u64>;
 }

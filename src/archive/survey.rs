@@ -1,5 +1,5 @@
-//! [`Survey`]: lists the archive, deletes expired objects and tries the bases, on a thread of its
-//! own. It also compares the listing with what the writer knew.
+//! [`Survey`]: lists the archive, deletes expired objects and probes the bases, on its own thread.
+//! It also compares the listing with what the writer knew.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +33,9 @@ impl Survey {
         Ok(Survey { known: own.clone(), job: Job::begin(host, "archive-list", work)? })
     }
 
-    /// Puts a listing in the place of what the writer knew, and keeps the writer's changes since.
-    /// Returns the objects of other writers, and whether the newest state still has all its own.
+    /// Replaces the writer's timeline with the listing, but keeps the writer's changes since the
+    /// listing began. Returns other writers' new objects, and whether the newest state still has
+    /// all its objects.
     pub(crate) fn reconcile(&self, all: &[Timeline], own: &mut Timeline) -> (Vec<Entry>, bool) {
         let known = &self.known;
         let listed = all.iter().find(|it| it.name == own.name).cloned();
@@ -47,7 +48,7 @@ impl Survey {
             || listed.bases().next_back() > base;
         let deleted: BTreeSet<&Entry> = known.entries.difference(&own.entries).collect();
         listed.entries.retain(|entry| !deleted.contains(entry));
-        // A partial listing has left out older objects, and those without revisions.
+        // After a partial listing, older objects and those without revisions only seem new.
         let is_news =
             |it: &&Entry| known.listed_after.is_none() || Some(*it) > known.entries.last();
         let arrived = listed.entries.difference(&own.entries).filter(is_news).cloned().collect();
@@ -58,10 +59,10 @@ impl Survey {
     }
 }
 
-/// Marks the first changes after each base that are gone or have another size. The names do not
-/// show the loss of an object without revisions.
+/// Returns damage markers for the first object of changes after each base that is gone or has a
+/// different size. Names alone do not reveal the loss of an object without revisions.
 fn vanished(archive: &Archive, known: &Timeline, listed: &Timeline) -> Vec<Name> {
-    // Another member that shares the directory may have deleted those too.
+    // Another member that shares the directory may have deleted the expired objects.
     let expired = BTreeSet::from_iter(expired(archive, known));
     let bases: Vec<_> = listed.bases().collect();
     let mut gone: Vec<_> = known.entries.difference(&listed.entries).collect();

@@ -1,6 +1,7 @@
 //! [`Timeline`]: the objects of one history of a cluster, and the states that they can restore.
 //!
-//! All of it follows from the names. Objects may overlap, because two members may write at a time.
+//! Everything here is derived from object names. Objects may overlap, because two members may write
+//! at the same time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use crate::names::{Entry, Kind, Name, number_of};
 #[derive(Clone, Debug)]
 pub struct Timeline {
     pub name: Arc<str>,
-    /// In the order of their last revisions.
+    /// The objects other than markers, sorted by their last revisions.
     pub(crate) entries: Entries,
     pub(crate) marks: BTreeSet<Name>,
-    /// The first object, whose lineage tells the cluster before there is any other.
+    /// The origin marker, whose lineage identifies the cluster before any other object exists.
     pub(crate) origin: Option<Entry>,
-    /// If the listing has skipped changes: the revision after which it has all that have keys.
+    /// If the listing skipped changes: the revision after which it includes all changes with keys.
     pub(crate) listed_after: Option<i64>,
 }
 
-/// Revisions that can all be restored, from a base on.
+/// A range of revisions, starting at a base, that can all be restored. Times are Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Span {
@@ -33,7 +34,7 @@ pub struct Span {
     pub to_millis: i64,
 }
 
-/// The result of a verification.
+/// The result of a verification of the archive, with its time and revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     pub millis: i64,
@@ -41,7 +42,7 @@ pub struct Check {
     pub passed: bool,
 }
 
-/// A step back in the times of the objects.
+/// A backward jump in the times of consecutive objects, which shows a wrong clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClockStep {
@@ -50,25 +51,25 @@ pub struct ClockStep {
     pub to_millis: i64,
 }
 
-/// A timeline, for the status.
+/// The summary of a timeline that the archive's status shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Summary {
     pub timeline: String,
     /// The ranges that can be restored. A gap separates each span from the next.
     pub spans: Vec<Span>,
-    /// The newest revision in any object. Above the last span, a base or an object is missing.
+    /// The newest revision in any object. If it is above the last span, an object is missing.
     pub revision: i64,
     pub last_check: Option<Check>,
     pub objects: usize,
     pub bytes: u64,
     /// The number of the timeline that this one continues.
     pub continues: Option<u64>,
-    /// The objects that a member could not read. No span needs them.
+    /// The number of objects that a member could not read. No listed span needs them.
     pub damaged: usize,
-    /// Whether that has cost the oldest span.
+    /// Whether a damaged base has made the oldest span unrestorable.
     pub lacks_beginning: bool,
-    /// The last one.
+    /// The most recent backward jump of the clock.
     pub clock_step: Option<ClockStep>,
 }
 
@@ -100,7 +101,7 @@ impl Timeline {
         number_of(&self.name).map_or(0, |(number, _)| number.into())
     }
 
-    /// The id of the cluster that writes it.
+    /// Returns the ID of the cluster that writes this timeline.
     pub fn cluster(&self) -> Option<u64> {
         number_of(&self.name).map(|(_, cluster)| cluster)
     }
@@ -122,7 +123,7 @@ impl Timeline {
         self.marks.retain(|mark| !names.contains(mark));
     }
 
-    /// Makes a new name sort after all with its revision and index, whatever the clock says.
+    /// Raises a new name's time so that it sorts after all names with the same revision and index.
     pub(crate) fn after(&self, name: Name) -> Name {
         let names = self.entries.iter().map(|entry| &entry.name).chain(&self.marks);
         let equal = names.filter(|it| (it.to, it.index) == (name.to, name.index));
@@ -133,7 +134,7 @@ impl Timeline {
         self.marks.iter().filter(move |mark| mark.kind == kind && !mark.is_damage)
     }
 
-    /// Tells whether no member has failed to read an object.
+    /// Returns whether an object has no damage marker, so no member has failed to read it.
     pub(crate) fn is_intact(&self, entry: &Entry) -> bool {
         self.marks.is_empty() || !self.marks.contains(&entry.name.damage())
     }
@@ -147,29 +148,30 @@ impl Timeline {
         self.entries.first_from(&first).filter(|entry| entry.name == *name)
     }
 
-    /// The bases that are complete.
+    /// Returns the complete bases: those whose state object exists.
     pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.all(Kind::Base).filter(|base| self.find(&base.name.with(Kind::State)).is_some())
     }
 
-    /// The newest object that has a lineage.
+    /// Returns the newest object of changes or of a base's state. Only those have a lineage.
     pub(crate) fn tip(&self) -> Option<&Entry> {
         self.entries.iter().rfind(|it| matches!(it.name.kind, Kind::Changes | Kind::State))
     }
 
-    /// The highest revision that the cluster is known to have had.
+    /// Returns the highest revision that the cluster is known to have reached.
     pub(crate) fn known_revision(&self) -> i64 {
         let damaged = self.marks.iter().filter(|mark| mark.is_damage);
         let names = self.entries.last().map(|entry| &entry.name).into_iter().chain(damaged);
         names.map(|name| name.to).max().unwrap_or(0)
     }
 
-    /// The spans that a reader may try: an object may have been put back, or the key.
+    /// Returns the revision ranges that a reader may try. Damage markers are ignored, because the
+    /// object or its key may have been put back.
     pub(crate) fn spans(&self) -> Vec<Span> {
         self.spans_without(std::iter::empty()).0
     }
 
-    /// The spans that the status offers.
+    /// Returns the restorable revision ranges that need no damaged object. The status shows these.
     pub(crate) fn intact_spans(&self) -> Vec<Span> {
         self.spans_without(self.damaged_states()).0
     }
@@ -178,7 +180,8 @@ impl Timeline {
         self.marks.iter().filter(|mark| mark.is_damage && mark.kind <= Kind::Changes)
     }
 
-    /// Returns the spans, and whether later changes could join the last one.
+    /// Returns the spans that need no `damaged` object, and whether later changes could extend the
+    /// last span.
     fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> (Vec<Span>, bool) {
         let is_complete = |name: &Name| self.find(&name.with(Kind::State)).is_some();
         let names = self.entries.iter().map(|entry| &entry.name);
@@ -187,13 +190,13 @@ impl Timeline {
         let mut names: Vec<_> =
             names.filter(|it| it.kind != Kind::Base || is_complete(it)).collect();
         names.extend(damaged);
-        // The mark of an object follows it.
+        // A damage marker sorts right after its object.
         names.sort();
         // The spans before `closed` end at damage.
         let (mut spans, mut closed) = (Vec::<Span>::new(), 0);
         for name in names.iter().copied() {
             if name.is_damage {
-                // The state at its own revision needs even an object without revisions.
+                // An object without revisions is still needed for the state at its revision.
                 let last = name.from.min(name.to) - 1;
                 spans.retain(|span| span.from_revision <= last);
                 let before = names[..names.partition_point(|it| it.to <= last)].last();
@@ -209,7 +212,7 @@ impl Timeline {
                 let (to_revision, to_millis) = (from_revision, from_millis);
                 spans.push(Span { from_revision, from_millis, to_revision, to_millis });
             }
-            // An object that does not join the spans yet is covered by the one that will.
+            // An object that does not extend a span yet is covered by a later one that will.
             let joins = |span: &Span| name.from <= span.to_revision + 1;
             let Some(first) = spans[closed..].iter().position(joins) else { continue };
             spans.truncate(closed + first + 1);
@@ -235,7 +238,8 @@ impl Timeline {
         is_open && spans.last().map(|span| span.to_revision) == tip
     }
 
-    /// The changes and the complete bases, whose times date their revisions.
+    /// Returns the names of the changes and of the complete bases, whose times date their
+    /// revisions.
     pub(crate) fn uploads(&self) -> impl DoubleEndedIterator<Item = &Name> {
         let names = self.entries.iter().map(|entry| &entry.name);
         let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
@@ -248,7 +252,7 @@ impl Timeline {
         checks.map(|entry| &entry.name).max()
     }
 
-    /// Tells whether it holds the CA of nodes.
+    /// Returns whether the timeline holds the nodes' CA files.
     pub fn has_files(&self) -> bool {
         self.all(Kind::Files).next().is_some()
     }
@@ -287,7 +291,7 @@ impl Summary {
         number_of(&self.timeline).map_or(0, |(number, _)| number.into())
     }
 
-    /// Counts the gaps, also one at either end.
+    /// Counts the gaps in the restorable revisions, including a gap at either end.
     pub fn gaps(&self) -> usize {
         let is_open = self.spans.last().is_some_and(|span| span.to_revision < self.revision);
         self.spans.len().saturating_sub(1)
@@ -301,8 +305,8 @@ pub(crate) mod tests {
     use super::*;
     use crate::names::timeline_name;
 
-    /// Reads `b5` as a base, `6-9` as changes, `v5` as a check, and `!` as a mark of damage. The
-    /// time is the last revision, or follows `@`.
+    /// Builds a timeline from words: `b5` is a base, `6-9` changes, `v5` a verification, and a
+    /// leading `!` marks damage. The time is the last revision, or follows `@`.
     pub(crate) fn timeline(text: &str) -> Timeline {
         let mut timeline = Timeline::new(timeline_name(1, 1, 1));
         for (index, word) in (1..).zip(text.split(' ')) {

@@ -1,7 +1,7 @@
 //! Finds the revision of a time. Revisions give the order, and any clock may have been wrong.
 //!
-//! The stamps of the writes and the times of the uploads form one sequence, in the order of their
-//! revisions. A time has one revision if the sequence passes it once, and if no other stamp
+//! The timestamps of the writes and of the uploads form one sequence, in the order of their
+//! revisions. A time has one revision if the sequence crosses it once, and if no other timestamp
 //! contradicts the two beside it:
 //!
 //! ```text
@@ -10,8 +10,8 @@
 //! ```
 //!
 //! A boot with an old clock contradicts no time, unless a client writes before the clock is
-//! corrected. Stamps cannot show an error that is the same before and after the wanted time, such
-//! as that of a clock which was an hour off for days.
+//! corrected. Timestamps cannot show an error that is the same before and after the wanted time,
+//! such as that of a clock which was an hour off for days.
 
 use std::ops::ControlFlow;
 
@@ -22,23 +22,24 @@ use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_proto::kat::archive::Revision;
 
-/// The places at which the sequence passes a time that are read and named, at either end.
+/// How many of the first, and of the last, crossings of a time by the timestamps are read and
+/// reported.
 const CROSSINGS_MAX: usize = 3;
 
-/// The uploads with an old time that are read to find out who has written them.
+/// The most uploads with an outdated time that are read to check whether clients wrote in them.
 const READS_MAX: usize = 64;
 
-/// The time of a write, or one at which a revision was the newest.
+/// A revision with a timestamp: the time of its write, or of an upload when it was the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp {
     revision: i64,
     is_upload: bool,
-    /// The order of the uploads of one revision.
+    /// The raft index, which orders the uploads of one revision.
     index: u64,
     millis: i64,
 }
 
-/// The revisions that the store may have had at a time.
+/// The range of revisions, `low` to `high`, that may have been current at a given time.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) low: i64,
@@ -48,12 +49,12 @@ pub(crate) struct Place {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fit {
-    /// The revisions after `low` up to `high`, if any, have no stamps.
+    /// The time is within the timestamps. Any revisions after `low` up to `high` have none.
     Inside,
     Before,
     /// The time is later than the last write and the last upload.
     After,
-    /// The stamps contradict each other. It has the pairs between which they pass the time.
+    /// The timestamps contradict each other. Holds the adjacent pairs that enclose the time.
     Ambiguous(Vec<[Stamp; 2]>),
 }
 
@@ -71,7 +72,7 @@ impl Stamp {
     }
 }
 
-/// Returns the places at which a sequence passes a time: the first and the last ones.
+/// Returns the adjacent pairs of timestamps that enclose `time`: only the first and the last few.
 fn crossings(stamps: &[Stamp], time: i64) -> Vec<[Stamp; 2]> {
     let passes = |pair: &&[Stamp]| pair[0].millis <= time && time < pair[1].millis;
     let mut all: Vec<_> = stamps.windows(2).filter(passes).map(|it| [it[0], it[1]]).collect();
@@ -81,7 +82,7 @@ fn crossings(stamps: &[Stamp], time: i64) -> Vec<[Stamp; 2]> {
     all
 }
 
-/// Returns the times of all uploads, and the stamps of the writes near a time.
+/// Returns the timestamps of all uploads, and of the writes near `time`.
 pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Result<Vec<Stamp>> {
     let (mut stamps, mut undated) = (Vec::new(), Vec::new());
     let (mut before, mut reads) = (i64::MIN, 0..READS_MAX);
@@ -111,13 +112,13 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
             stamps.extend(stamped.map(|it| Stamp::of_write(it.revision, it.millis)));
             Ok(ControlFlow::Continue(()))
         });
-        // The revisions of an object with known damage count as those of a gap.
+        // The revisions of an object with known damage count as a gap.
         read.or_else(|why| if timeline.is_intact(entry) { Err(why) } else { Ok(()) })?;
     }
     Ok(stamps)
 }
 
-/// Tells whether an upload may have other writes than those with which a node starts.
+/// Returns whether an upload may contain writes other than those that a node makes at startup.
 fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> bool {
     let read = || archive.read(timeline.find(name)?).ok();
     let is_of_node =
@@ -125,7 +126,8 @@ fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> boo
     !read().is_some_and(|object| object.revisions.iter().all(is_of_node))
 }
 
-/// Places a time among stamps. `now` is the reader's time, which no right stamp exceeds.
+/// Finds the revisions that may have been current at `time`. `now` is the reader's time, which no
+/// correct timestamp exceeds.
 pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
     stamps.sort_unstable();
     let newest = stamps.last().map_or(0, |last| last.revision);
@@ -133,7 +135,7 @@ pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
         let high = stamps.first().map_or(i64::MAX, |it| it.revision - i64::from(!it.is_upload));
         return Place { low: 0, high, fit: Fit::Before };
     };
-    // A clock that was in the future from the beginning offers no revision for the time.
+    // Skip leading timestamps from a clock that was in the future from the beginning.
     let start = stamps.iter().take_while(|it| it.millis > time.max(now + TOLERANCE_MILLIS)).count();
     let (high, stamps) = (stamps[any].revision, &stamps[start..]);
     let first = stamps.iter().take_while(|it| it.millis > time).count();
@@ -145,7 +147,7 @@ pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
     let (last, latest) = (before[before.len() - 1], before.iter().max_by_key(|it| it.millis));
     let behind = latest.filter(|latest| latest.millis > last.millis + TOLERANCE_MILLIS);
     let present = Stamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
-    // If the time is in the reader's future too, the reader's clock is the odd one.
+    // If `time` is in the reader's future too, the reader's clock is the wrong one.
     let mut later = after.iter().chain((time <= now + TOLERANCE_MILLIS).then_some(&present));
     let next = after.first();
     let ahead = next.and_then(|next| later.rfind(|it| it.millis < next.millis - TOLERANCE_MILLIS));
@@ -164,7 +166,7 @@ pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
     Place { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
 }
 
-/// Says that a time is ambiguous, and names the candidates.
+/// Returns the error for an ambiguous time, which lists the candidate revisions.
 pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> Error {
     let (Place { low, high, .. }, time) = (place, show_time(time));
     let what = format!("a clock was wrong, so {time} may be any revision from {low} to {high}");
@@ -182,7 +184,7 @@ pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> E
 mod tests {
     use super::*;
 
-    /// Places a time among writes from revision 1 on. All times are minutes, and now is 100.
+    /// Calls `place` for writes at `minutes`, from revision 1 on. The current time is minute 100.
     fn placed(minutes: &[i64], time: i64) -> (i64, i64, bool) {
         let stamps = (1..).zip(minutes).map(|(at, it)| Stamp::of_write(at, it * 60_000));
         let Place { low, high, fit } = place(stamps.collect(), time * 60_000, 100 * 60_000);

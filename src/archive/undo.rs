@@ -1,7 +1,8 @@
 //! The query `undo`: plans which keys go back to an earlier state, and makes the txns for that.
 //!
-//! Each key has its own comparison of `mod_revision`, so a later write is kept, and a repeat finds
-//! nothing to do. The caller proposes the txns. `namespace.rs` chooses the keys of a namespace.
+//! Each key has its own comparison of `mod_revision`, so a later write is kept, and a repeated undo
+//! finds nothing to do. The caller proposes the txns. `namespace.rs` chooses the keys of a
+//! namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -26,27 +27,27 @@ use kat_proto::mvccpb::KeyValue;
 pub use crate::namespace::Expected;
 
 pub const QUERY: &str = "undo";
-/// The limits of one txn.
+/// The most keys in one txn of an undo. `TXN_BYTES_MAX` limits its size.
 const TXN_KEYS_MAX: usize = 1000;
 const TXN_BYTES_MAX: usize = 256 << 10;
-/// The keys that a report names for each outcome.
+/// The most keys that a report lists for each outcome.
 const EXAMPLES_MAX: usize = 100;
-/// The keys that a note or an error names.
+/// The most keys that a note or an error lists.
 const NAMED_MAX: usize = 20;
-/// The revisions that the search for the start of a deletion reads first. Each round doubles them.
+/// How many revisions the search for the start of a deletion reads first. Each round doubles that.
 const SEARCH_REVISIONS: i64 = 1000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Target {
     Revision(i64),
-    /// All changes of a key or a prefix after `to`, up to `until` or else up to now.
+    /// Undoes all changes of a key or a prefix after `to`, up to `until` or else up to now.
     Keys {
         key: String,
         prefix: bool,
         to: Moment,
         until: Option<Moment>,
     },
-    /// The last deletion of a namespace, or its state at `to`.
+    /// Undoes the last deletion of a Kubernetes namespace, or restores its state at `to`.
     Namespace {
         name: String,
         to: Option<Moment>,
@@ -57,70 +58,70 @@ pub enum Target {
 pub struct Arguments {
     pub target: Target,
     pub confirm: bool,
-    /// Whether the client knows [`Report::lost`]. One of 0.3.0 gets a loss as an error.
+    /// Whether the client understands [`Report::lost`]. A 0.3.0 client gets a loss as an error.
     #[serde(default)]
     pub reads_lost: bool,
 }
 
-/// What becomes of a key.
+/// The effect of an undo on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Outcome {
-    /// It was deleted, and comes back.
+    /// The key was deleted, and is restored.
     Restored,
-    /// It gets its earlier value.
+    /// The key gets its earlier value.
     Reverted,
-    /// It was created, and is deleted.
+    /// The key was created by the undone changes, and is deleted.
     Removed,
-    /// It has its earlier state already.
+    /// The key already has its earlier state.
     Unchanged,
     ChangedSince,
     Leased,
-    /// A node keeps it.
+    /// The key is internal to kat's nodes, and is skipped.
     Internal,
-    /// Kubernetes creates it again.
+    /// The key is skipped, because a Kubernetes controller recreates the object.
     Recreated,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Count {
     pub count: usize,
-    /// The first of them.
+    /// The first keys with this outcome, up to `EXAMPLES_MAX`.
     pub keys: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The revision whose state comes back, and the last one that is undone.
+    /// The revision whose state is restored. `until_revision` is the last revision that is undone.
     pub to_revision: i64,
     pub until_revision: i64,
-    /// The change, if it is one revision.
+    /// The undone change, if the target is a single revision.
     pub change: Option<Row>,
     pub outcomes: BTreeMap<Outcome, Count>,
-    /// The objects of a namespace that come back.
+    /// For a namespace, the number of restored objects per resource type.
     pub resources: BTreeMap<String, usize>,
     pub notes: Vec<String>,
-    /// Whether the txns have run, and the revision after the last one.
+    /// Whether the txns have run. `revision_after` is then the revision after the last txn.
     pub done: bool,
     pub revision_after: Option<i64>,
-    /// The objects of a namespace that are not back after the undo, each with the reason. `None` if
-    /// the member has not looked.
+    /// The objects of a namespace that are still missing after the undo, each with the reason.
+    /// `None` if the member has not checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<BTreeMap<String, String>>,
 }
 
-/// The change of one key.
+/// The write that undoes the changes of one key.
 pub struct Step {
     pub(crate) key: Bytes,
-    /// `None` deletes it.
+    /// The value to put, or `None` to delete the key.
     value: Option<Bytes>,
-    /// 0 if the key does not exist.
+    /// The key's current `mod_revision`, which the txn compares. 0 if the key does not exist.
     mod_revision: i64,
 }
 
 pub struct Plan {
-    /// The keys that are skipped; [`Report::count`] adds the others.
+    /// The report with only the skipped keys so far. [`Report::count`] adds the others.
     pub report: Report,
     /// The steps of each txn.
     pub txns: Vec<Vec<Step>>,
@@ -137,8 +138,8 @@ impl Report {
         }
     }
 
-    /// Counts the steps of a txn by its response; without one, as if all succeed. A key in
-    /// `lost` counts as changed since.
+    /// Adds the outcomes of a txn's steps from its response; without a response, as if all succeed.
+    /// A key in `lost` counts as `ChangedSince`.
     pub fn count(&mut self, steps: &[Step], response: Option<&TxnResponse>) {
         for (at, step) in steps.iter().enumerate() {
             let has_failed = response.is_some_and(|it| {
@@ -157,7 +158,7 @@ impl Report {
         }
     }
 
-    /// Returns the error of an undo that has lost objects.
+    /// Returns an error if objects are still missing after the undo.
     pub fn loss(&self) -> Option<Error> {
         let lost = self.lost.as_ref().filter(|it| !it.is_empty())?;
         let names = list(lost.iter().map(|(key, why)| format!("{key} ({why})")));
@@ -170,14 +171,14 @@ impl Report {
     }
 }
 
-/// Joins the first names, and counts the others.
+/// Joins the first `NAMED_MAX` names with commas, and adds the count of the others.
 pub(crate) fn list(names: impl ExactSizeIterator<Item = String>) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let more = (more > 0).then(|| format!("and {more} more"));
     names.take(NAMED_MAX).chain(more).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the txn of some steps.
+/// Builds the txn for `steps`, in which a nested txn guards each key by its `mod_revision`.
 pub fn txn(steps: &[Step]) -> TxnRequest {
     let op = |request| RequestOp { request: Some(request) };
     let guarded = |Step { key, value, mod_revision }: &Step| {
@@ -205,8 +206,8 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
     TxnRequest { success: steps.iter().map(guarded).collect(), ..TxnRequest::default() }
 }
 
-/// Plans an undo on a member that has applied all committed entries. Keys below `internal` are
-/// skipped.
+/// Plans an undo on a member that has applied all committed entries. Keys with the prefix
+/// `internal` are skipped.
 ///
 /// # Errors
 /// The earlier state is not known, or is that of a terminating object.
@@ -231,7 +232,7 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
             expected = Some(planned.map_err(|why| to.iter().fold(why, |why, to| refer(*to)(why)))?);
         }
     }
-    // One such object must not keep a whole namespace from returning; it counts as lost there.
+    // One terminating object must not block the undo of a whole namespace; it counts as lost there.
     if let Some(refusal) = planner.refusal() {
         if expected.is_none() {
             return Err(refusal);
@@ -264,7 +265,8 @@ pub(crate) struct Planner<'a> {
     internal: Option<&'a str>,
     pub(crate) report: Report,
     pub(crate) steps: Vec<Step>,
-    /// The keys whose known values are all terminating, with the revision of the oldest.
+    /// The keys whose known values are all terminating objects, each with its oldest known
+    /// revision.
     refused: BTreeMap<Bytes, i64>,
 }
 
@@ -324,8 +326,8 @@ impl Planner<'_> {
         self.decide(&changed, &mut before, (to, until))
     }
 
-    /// Decides about the keys that have changed from one revision to another, in their order.
-    /// Terminating objects in `before` get their values from before the deletion.
+    /// Adds a step or a skipped outcome for each of `keys`, in order, which changed between `to`
+    /// and `until`. Terminating objects in `before` get their values from before the deletion.
     pub(crate) fn decide(
         &mut self,
         keys: &[Bytes],
@@ -440,7 +442,7 @@ impl Planner<'_> {
                 revision.keys.into_iter().for_each(|kv| offer(&mut open, kv));
                 if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            // A value may be far older than the deletion. One state has all such values.
+            // A value may be far older than the deletion. One read of a past state gets them all.
             let mut reached = open.clone();
             reached.retain(|_, revision| first <= *revision);
             if let Some(oldest) = reached.values().min() {

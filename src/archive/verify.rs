@@ -32,7 +32,7 @@ pub struct Verified {
     pub compared: bool,
     /// Whether all other objects of the timeline were read too.
     pub all: bool,
-    /// A higher revision that the cluster has had, and that the archive lacks.
+    /// A higher revision that the cluster reached, but that the archive lacks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_until: Option<i64>,
 }
@@ -40,14 +40,14 @@ pub struct Verified {
 /// The state of a member that the newest state of the archive must equal.
 pub struct Expected<'a> {
     pub reader: &'a Reader,
-    /// A cut from before the last upload.
+    /// The member's leases and users, as read before the last upload.
     pub before: &'a Cut,
     pub timeline: &'a str,
-    /// The revision of that upload.
+    /// The revision of the last upload.
     pub revision: i64,
 }
 
-/// A checksum of keys in any order.
+/// An order-independent checksum and count of key-values.
 struct Sum {
     hasher: RandomState,
     total: u64,
@@ -62,10 +62,10 @@ impl Sum {
     }
 }
 
-/// Verifies a point without a cluster.
+/// Verifies that the wanted state can be restored, without comparing it with a cluster.
 ///
 /// # Errors
-/// It cannot be restored.
+/// The state cannot be restored.
 pub fn alone(archive: &Archive, wanted: &Wanted, scratch: &Scratch, all: bool) -> Result<Verified> {
     let timelines = archive.timelines()?;
     let point = wanted.find(archive, &timelines)?;
@@ -79,22 +79,22 @@ pub fn alone(archive: &Archive, wanted: &Wanted, scratch: &Scratch, all: bool) -
 /// Verifies the newest state against a member, and records the result in the archive.
 ///
 /// # Errors
-/// It cannot be restored, or differs. `Interrupted` if a compaction or a change of the users
-/// prevents the comparison.
+/// The state cannot be restored, or differs from the store. `Interrupted` if a compaction or a
+/// change of the users prevents the comparison.
 pub fn against(
     archive: &Archive,
     expected: &Expected<'_>,
     scratch: &Scratch,
     all: bool,
 ) -> Result<Verified> {
-    // First: a compaction may follow at any time.
+    // Read the store first: a compaction may remove the revision at any time.
     let live = sum_of_store(archive, expected)?;
     let timelines = archive.timelines()?;
     let timeline = timelines.iter().find(|it| *it.name == *expected.timeline);
     let gone =
         || Fault::Damaged.error("the objects of this cluster are gone", "check who deletes them");
     let timeline = timeline.ok_or_else(gone)?;
-    // The wrong key of one member is no damage of the archive.
+    // A wrong key on one member does not mean that the archive is damaged.
     archive
         .check_access(timeline)
         .or_else(|why| if why.fault == Fault::Key { Err(why) } else { Ok(()) })?;
@@ -113,7 +113,7 @@ pub fn against(
         Err(why) if matches!(why.fault, Fault::Damaged | Fault::Key | Fault::Denied) => {
             Kind::Failed
         }
-        // A new base would not help.
+        // Not recorded as a failed verification, because a new base would not help.
         Err(why) => return Err(why.clone()),
     };
     let base = timeline.bases().rfind(|base| base.name.to <= expected.revision);
@@ -149,7 +149,7 @@ fn compare(
     scratch: &Scratch,
 ) -> Result<Restored> {
     let &Expected { reader, before, revision, .. } = expected;
-    // After the listing: the leases and users of the archive lie between the two cuts.
+    // Read after the listing, so the archive's leases and users lie between `before` and `after`.
     let after = reader.cut();
     if before.accounts != after.accounts {
         return Err(overtaken());
@@ -217,10 +217,10 @@ pub(crate) fn leases_and_accounts(file: &File) -> io::Result<(BTreeMap<i64, i64>
     Ok((leases, accounts))
 }
 
-/// Reads every object that a state needs, and marks the damaged ones in memory.
+/// Reads every object that some restorable state needs, and marks the damaged ones in memory.
 fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
     let Some(why) = damage::read_all(archive, timeline)? else { return Ok(()) };
-    // The oldest ones may have expired meanwhile.
+    // The oldest objects may have expired meanwhile.
     let now = archive.timelines()?.into_iter().find(|it| it.name == timeline.name);
     let Some(shorter) = now.filter(|now| now.entries.first() != timeline.entries.first()) else {
         return Err(why);

@@ -1,4 +1,4 @@
-//! [`Writer`]: keeps a timeline up to date with a member, one turn every few seconds.
+//! [`Writer`]: keeps a timeline up to date with a member, in a round (a turn) every few seconds.
 //!
 //! A turn uploads all revisions since the last one. If the member no longer has them, a base takes
 //! their place, and the timeline has a gap. The listing is repeated, so that lost objects are
@@ -28,16 +28,17 @@ use kat_core::store::Cut;
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
-/// An object of changes ends with the revision that exceeds this size.
+/// The target size of an object of changes. The object ends with the revision that exceeds it.
 const CHANGES_BYTES: usize = 4 << 20;
-/// The time between two listings, and what each object adds to it: a listing costs money.
+/// The minimum interval between two listings. It grows to `LIST_EVERY_OBJECT` per object, because
+/// listing a bucket costs money.
 const LIST_EVERY: Duration = Duration::from_secs(60);
 const LIST_EVERY_OBJECT: Duration = Duration::from_millis(30);
-/// The time that a turn waits for a listing which a command has demanded.
+/// How long the writer waits for a listing that an operator's command has requested.
 const LIST_WITHIN: Duration = Duration::from_secs(4);
 
-/// The directory of a node's certificates, and the function that reads those which an encrypted
-/// archive holds.
+/// The directory of a node's certificates, and the function that reads the files in it that an
+/// encrypted archive stores.
 pub type Files = (PathBuf, fn(&Path) -> Option<Vec<Row>>);
 
 pub struct Writer {
@@ -50,12 +51,12 @@ pub struct Writer {
     /// The listing from which the next turn chooses its timeline.
     listing: Option<Vec<Timeline>>,
     survey: Option<Survey>,
-    /// When the last listing ended, or its failure.
+    /// The uptime at which the last listing ended, or its error.
     listed: Option<Result<Duration>>,
     timeline: Option<Timeline>,
     /// The other timelines, as of the last listing.
     pub others: Vec<Summary>,
-    /// The marks that the timeline must have.
+    /// The marker objects that the timeline must have. Missing ones are uploaded.
     marks: BTreeSet<Name>,
     /// The objects of other writers that are not compared with the store yet.
     arrived: Vec<Entry>,
@@ -63,9 +64,9 @@ pub struct Writer {
     revision: Option<i64>,
     /// The leases and users of the last upload.
     cut: Option<Cut>,
-    /// The voters of that upload. A restart with fewer would look like a forced new cluster.
+    /// The voters at the last upload. A restart with fewer would look like a forced new cluster.
     voters: Vec<MemberId>,
-    /// Whether changes have been read since, and not uploaded.
+    /// Whether changes were found since the last upload, and are not yet uploaded.
     is_behind: bool,
     uploaded_files: Vec<Row>,
     key_id: Option<String>,
@@ -111,7 +112,7 @@ impl Writer {
         self.timeline.as_ref()
     }
 
-    /// Tells whether all that was uploaded can be restored, and no base has to close a gap.
+    /// Returns whether the last uploaded revision can be restored, so no base has to close a gap.
     pub fn is_whole(&self) -> bool {
         let reaches = |(own, revision): (&Timeline, i64)| {
             own.tip().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
@@ -119,12 +120,13 @@ impl Writer {
         self.timeline.as_ref().zip(self.revision).is_some_and(reaches)
     }
 
-    /// Returns the newest revision if that holds, and no change of leases or users has failed.
+    /// Returns the last uploaded revision, if it can be restored and no upload of changes has
+    /// failed.
     pub fn restorable(&self) -> Option<i64> {
         self.revision.filter(|_| !self.is_behind && self.is_whole())
     }
 
-    /// The raft index of the last upload.
+    /// Returns the raft index of the last upload, or 0.
     pub fn index(&self) -> u64 {
         self.cut.as_ref().map_or(0, |cut| cut.index)
     }
@@ -133,8 +135,8 @@ impl Writer {
         self.base.is_some()
     }
 
-    /// Uploads what is new, and forgets the timeline: another member writes from now on. Returns
-    /// the newest revision that can be restored.
+    /// Uploads the remaining changes, and stops writing the timeline, because another member takes
+    /// over. Returns the newest revision that can be restored.
     pub fn resign(&mut self) -> Option<i64> {
         if self.timeline.is_some() {
             self.upload_changes(false).ok();
@@ -149,7 +151,7 @@ impl Writer {
         (self.revision, self.cut) = (None, None);
     }
 
-    /// Lets a new base be the beginning of the next changes.
+    /// Forgets the upload position, so that changes continue only after a new base.
     fn restart(&mut self) {
         (self.revision, self.cut) = (None, None);
         self.want_from(None);
@@ -159,8 +161,8 @@ impl Writer {
         self.replica.journal().want_from(self.replica.reader(), next, self.archive.host.now());
     }
 
-    /// Lists the archive if that is due or demanded. The member then applies all that is
-    /// committed, and takes a [`Writer::turn`].
+    /// Lists the archive if that is due or demanded. The caller then waits until the member has
+    /// applied all committed entries, and calls [`Writer::turn`].
     ///
     /// # Errors
     /// The archive cannot be listed.
@@ -168,7 +170,7 @@ impl Writer {
         self.collect_base();
         let key_id = self.archive.key_id()?;
         if self.key_id.replace(key_id.clone()).is_some_and(|known| known != key_id) {
-            // The old key may be gone.
+            // The key file has changed, and the old key may be gone: write a new base.
             (self.schedule.is_demanded, self.listed) = (true, None);
         }
         if self.timeline.is_none() {
@@ -184,7 +186,7 @@ impl Writer {
             Some(Ok(listed)) => now < *listed + every,
             _ => was_running,
         };
-        // One that has ended may be older than the demand.
+        // A listing that has just ended may have begun before the demand.
         if self.survey.is_none() && (is_demanded || !is_fresh) {
             self.survey = Some(Survey::begin(&self.archive, self.own())?);
             self.collect_survey(limit);
@@ -213,11 +215,11 @@ impl Writer {
         self.others = others.map(Timeline::summary).collect();
     }
 
-    /// Uploads what is new. `is_current` says that the member has applied all that was committed at
-    /// the last survey.
+    /// Uploads the new changes, and starts a base if one is due. `is_current` means that the member
+    /// has applied all entries that were committed at the last call of `survey`.
     ///
     /// # Errors
-    /// The archive lacks something that the member has.
+    /// The archive is not up to date with the member.
     pub fn turn(&mut self, is_current: bool) -> Result<()> {
         if self.timeline.is_none() {
             let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum)?;
@@ -227,7 +229,7 @@ impl Writer {
             self.check_others()?;
         }
         let uploaded = self.upload(is_current);
-        // An archive that fails keeps no space of the store.
+        // While the archive fails, the store must not retain revisions for it.
         let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
         self.want_from(next);
         match (uploaded.as_ref().err().or(self.schedule.failure()), &self.listed) {
@@ -237,7 +239,7 @@ impl Writer {
         }
     }
 
-    /// Tells whether a base may begin in this turn. Only then may changes be given up for one.
+    /// Returns whether a base upload may start now. Only then may changes be dropped in its favour.
     fn may_begin_base(&self, is_current: bool) -> bool {
         is_current
             && !self.replica.has_finding()
@@ -272,7 +274,7 @@ impl Writer {
         self.marks.retain(|mark| !mark.is_damage);
         let reached = self.revision;
         match self.upload_changes(is_current) {
-            // The next changes exceed the room that was just made, so a base takes their place.
+            // The next changes exceed the space that was just freed, so a base replaces them.
             Err(why)
                 if why.is_overflow()
                     && self.shortage.has_room_for_base
@@ -318,15 +320,15 @@ impl Writer {
         let changes = own.all(Kind::Changes).next_back().filter(|it| it.name.to + 1 >= oldest);
         self.revision = changes.or(own.tip()).map(|last| last.name.to);
         self.schedule = Schedule::resume(&own, &*self.archive.host);
-        // The first survey completes the listing, and tries the bases.
+        // The first `Survey` completes the listing, and probes the bases.
         (self.timeline, self.listed, self.cut, self.cause) = (Some(own), None, None, None);
         self.uploaded_files.clear();
         self.on_listed(all);
         Ok(())
     }
 
-    /// Looks for a copy of this cluster: one that writes to the same timeline, or one that has
-    /// taken this cluster for lost.
+    /// Looks for a copy of this cluster: one that writes to the same timeline, or one whose
+    /// timeline continues this one as if this cluster were lost.
     fn check_others(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().expect("a turn has a timeline");
         let children = self.others.iter().filter(|it| it.continues == Some(own.number()));
@@ -345,7 +347,7 @@ impl Writer {
             Ok(it) => {
                 lineage::relation(&self.replica, &it.lineage.unwrap_or_default(), last.name.to)
             }
-            // The verification decides about it.
+            // An unreadable object is left to the verification.
             Err(_) => Relation::Same,
         };
         if matches!(relation, Relation::Same | Relation::Continues(_)) {
@@ -392,7 +394,8 @@ impl Writer {
                 return Ok(());
             };
             let state = state.take_if(|_| to == cut.revision);
-            // The cluster may be further than this object, or than this member.
+            // The cluster may be ahead of this object or this member: then use the last write's
+            // time.
             let last = revisions.last().map_or(0, |last| last.millis);
             let time = if state.is_some() && is_current || last == 0 { time } else { last };
             let used: BTreeSet<_> =
@@ -414,8 +417,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the revisions of one object and its last revision; `None` if the first one is gone,
-    /// or is too large for an object.
+    /// Reads the revisions for one object, starting at `from`, and returns them with the last one's
+    /// number. Returns `None` if revision `from` is gone, or is too large for an object.
     fn read_changes(&self, from: i64, last: i64) -> Option<(Vec<Revision>, i64)> {
         let (journal, reader) = (self.replica.journal(), self.replica.reader());
         let (mut revisions, mut next, mut bytes) = (Vec::new(), from, 0);
@@ -437,7 +440,7 @@ impl Writer {
     fn maybe_begin_base(&mut self) -> Result<()> {
         let (own, host) = (self.timeline.as_ref().expect("a turn has one"), &*self.archive.host);
         if self.schedule.take_new_base(own, host) {
-            // With the key of that base, which may be the only one that is kept.
+            // Upload the CA files again: the new base's key may be the only one that is kept.
             self.uploaded_files.clear();
         }
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
@@ -450,9 +453,9 @@ impl Writer {
         let (base, cut) = Base::begin(&self.archive, &self.replica, own, may_postpone)?;
         self.base = Some(base);
         if self.revision.is_none() {
-            // The writes just before the base keep their history.
+            // Start before the base, so that the writes just before it keep their history.
             let first = self.replica.journal().first_before(cut.revision);
-            // The first changes have a whole state: this base may fail.
+            // The first changes then carry all leases and users, because this base may fail.
             (self.revision, self.cut) = (Some((first - 1).max(1)), None);
         }
         Ok(())
@@ -488,8 +491,8 @@ impl Writer {
     }
 }
 
-/// Returns the changes of leases and users between two cuts. A lease that began and ended between
-/// them counts as ended: a base or another writer may have seen it.
+/// Returns the changes of leases and users from `last` to `cut`. A lease that began and ended in
+/// between counts as ended: a base or another writer may have seen it.
 fn difference(last: &Cut, cut: &Cut, grants: &[(i64, i64)]) -> State {
     let granted = cut.leases.iter().filter(|(id, ttl)| last.leases.get(id) != Some(ttl));
     let granted = granted.map(|(&id, &ttl)| Lease { id, ttl }).collect();

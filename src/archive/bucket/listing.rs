@@ -1,7 +1,7 @@
 //! [`list`]: follows the pages of a listing to its end, whichever parameters the server ignores.
 //!
-//! The pages are parsed here. `object_store` ignores `IsTruncated`, takes any XML for an empty
-//! listing, and fails at a foreign key that is no path.
+//! The pages are parsed here. `object_store` ignores `IsTruncated`, mistakes any XML for an empty
+//! listing, and fails on an unrelated key that is not a valid path.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +11,21 @@ use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::storage::Skip;
 
-/// A listing that never ends is refused: ten years of changes are fewer objects.
+/// The object count at which a listing is rejected as endless. Ten years of changes are fewer.
 const OBJECTS_MAX: usize = 64 << 20;
-/// In a versioned bucket, a page that covers only deleted objects is empty.
+/// The most empty pages in one listing. In a versioned bucket, a page that covers only deleted
+/// objects is empty.
 const EMPTY_PAGES_MAX: usize = 10_000;
-/// The keys of a full page of S3.
+/// The number of keys in a full page of an S3 listing.
 const PAGE_KEYS: usize = 1000;
 
-/// The beginning of a page.
+/// Where the next page of a listing starts.
 pub(super) enum Start {
     First,
     Token(String),
-    /// After this key.
+    /// Starts after this key, with `start-after`.
     After(String),
-    /// The same, for a server that may know only the first version of ListObjects.
+    /// Starts after this key, also with `marker`, for a server that may know only ListObjects v1.
     Marker(String),
 }
 
@@ -68,8 +69,8 @@ impl Page {
     }
 }
 
-/// Lists our objects below a prefix, which is empty or ends in a slash. It stops early when it has
-/// `enough` of them.
+/// Lists the archive objects below a prefix, which is empty or ends in a slash. Stops early once it
+/// has `enough` objects.
 pub(super) fn list(
     (url, prefix): (&str, &str),
     fetch: impl Fn(Start) -> Result<Page>,
@@ -107,7 +108,7 @@ pub(super) fn list(
             return Err(truncated(url, "repeats a page"));
         }
         reached = last.cloned().unwrap_or(reached);
-        // Only a listing in the order of the names has nothing else between two names.
+        // Skipping ahead is safe only if the server lists in the order of the names.
         let target = skip(&entries[known..]).map(|text| format!("{prefix}{text}"));
         let target = target.filter(|target| is_ordered && reached < *target);
         reached = target.clone().unwrap_or(reached);

@@ -1,8 +1,8 @@
 //! An archive in S3, through `object_store` and our own HTTP client.
 //!
 //! `store.rs` implements the storage, and `listing.rs` follows the pages of a listing.
-//! `object_store` builds the requests, `requests.rs` signs, sends and repeats them, and
-//! `refusals.rs` names the cause of a failure.
+//! `object_store` builds the requests, `requests.rs` signs, sends and retries them, and
+//! `refusals.rs` explains the cause of a failure.
 //!
 //! - A transfer is given up only for lack of progress.
 //! - A listing is complete, or an error.

@@ -1,4 +1,4 @@
-//! Names the cause and the fix of a failed request, by the server's answer or its absence.
+//! Explains the cause and the fix of a failed S3 request, from the response or its absence.
 
 use bytes::Bytes;
 use http::Response;
@@ -13,8 +13,8 @@ const CHECK_PROXY: &str = "check HTTPS_PROXY, HTTP_PROXY, NO_PROXY and the rules
 const CHECK_TLS: &str = "install ca-certificates, or set AWS_CA_BUNDLE to a file with the server's \
                          CA; check the scheme and the host of AWS_ENDPOINT_URL, and the clock";
 
-/// Parts of the error codes with which S3, STS and the credential agents ask for another attempt,
-/// whatever the status is.
+/// Substrings of the error codes with which S3, STS and credential agents request a retry, whatever
+/// the HTTP status is.
 const TRANSIENT: [&str; 12] = [
     "SlowDown",
     "Throttl",
@@ -43,7 +43,7 @@ pub(super) fn of_failure(failure: Failure) -> Error {
     }
 }
 
-/// Explains an answer that is no success. `read` is the object, if the request reads one.
+/// Converts an error response into an `Error`. `read` is the object, if the request reads one.
 pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Error {
     let text = String::from_utf8_lossy(response.body());
     // The rest of a server's answer may repeat the signed request.
@@ -67,7 +67,7 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
             return Error::damaged(name, why);
         }
         (404, Some(name), _) if has("NoSuchKey") => return Error::damaged(name, "it is gone"),
-        // A proxy answers so while it has no route.
+        // A proxy answers with a bare 404 while it has no route.
         (404, Some(_), _) => (Fault::Unreachable, CHECK_SERVER),
         (416, Some(name), _) => return Error::damaged(name, "it is shorter than listed"),
         (_, _, Some(region)) if is_elsewhere => {
@@ -103,8 +103,8 @@ fn is_transient(code: &str) -> bool {
     TRANSIENT.iter().any(|part| code.contains(part))
 }
 
-/// Tells whether a refusal may be final or not. A proxy sends one without an error code, and STS
-/// also calls a token invalid while it cannot fetch the keys of the token's issuer.
+/// Returns whether a 4xx response may be temporary. A proxy sends one without an error code, and
+/// STS also calls a token invalid while it cannot fetch the keys of the token's issuer.
 pub(super) fn is_doubtful(response: &Response<Bytes>) -> bool {
     let text = String::from_utf8_lossy(response.body());
     response.status().is_client_error()
@@ -113,12 +113,12 @@ pub(super) fn is_doubtful(response: &Response<Bytes>) -> bool {
         && !is_transient(&text)
 }
 
-/// Makes a server's text fit for a terminal and a log.
+/// Cuts a server's text to one short line without control characters, for a terminal or a log.
 fn one_line(text: &str) -> String {
     text.trim().chars().take_while(|c| !c.is_control()).take(300).collect()
 }
 
-/// Finds our own error in one of `object_store`, or describes that.
+/// Extracts this crate's error from an `object_store` error, or else converts that error.
 pub(super) fn of_store(why: &object_store::Error) -> Error {
     let own = causes(why).find_map(|cause| cause.downcast_ref::<Error>()).cloned();
     own.unwrap_or_else(|| {

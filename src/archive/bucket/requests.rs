@@ -1,6 +1,6 @@
-//! [`Http`]: sends the requests of `object_store`, and repeats them while that may help.
+//! [`Http`]: sends the requests of `object_store`, and retries them while that may help.
 //!
-//! All our requests can be repeated. A failure passes through `object_store` as our own error.
+//! All our requests are safe to retry. A failure passes through `object_store` as our own error.
 //!
 //! The same rules hold for the bucket and for the servers that hand out credentials:
 //!
@@ -43,19 +43,20 @@ use crate::names::Name;
 use crate::storage::Role;
 use kat_wire::net::outside::{Failure, Outside};
 
-/// The longest time without progress.
+/// The base timeout of a request: the longest time without progress.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// An upload may seem to stand still while buffers on its way drain at this rate, for up to
-/// `DRAIN_TIMEOUTS` times the timeout.
+/// The slowest rate at which network buffers are assumed to drain. An upload may seem stalled while
+/// they do, for up to `DRAIN_TIMEOUTS` times the timeout.
 const DRAIN_BYTES_PER_TIMEOUT: usize = 64 << 10;
 const DRAIN_TIMEOUTS: u32 = 6;
-/// The time of a server to join the parts of an upload, as a multiple of the timeout.
+/// The time that a server gets to complete a multipart upload, as a multiple of the timeout.
 const COMPLETION_TIMEOUTS: u32 = 14;
-/// The time for which a slow server may be silent, and for which a failing one is asked again, as
-/// multiples of the timeout.
+/// How long a slow server may be silent, and how long a failing server is retried, as multiples of
+/// the timeout.
 const READER_TIMEOUTS: (u32, u32) = (12, 12);
 const WRITER_TIMEOUTS: (u32, u32) = (3, 6);
-/// A writer's attempts that may time out, and that may lose their connection or be refused.
+/// The most timed-out attempts of a writer's request. `BROKEN_MAX` limits the attempts that lose
+/// their connection or are refused.
 const TIMED_OUT_MAX: u32 = 3;
 const BROKEN_MAX: u32 = 5;
 
@@ -67,11 +68,12 @@ pub(super) struct Http {
     pub(super) role: Role,
     /// The duration of the last attempt that succeeded.
     pub(super) last_success: Arc<Mutex<Option<Duration>>>,
-    /// `None` if `object_store` signs the requests, or they need no signature.
+    /// The request signer. `None` if `object_store` signs the requests, or they need no signature.
     pub(super) signer: Option<Signer>,
 }
 
-/// Signs here in place of `object_store`: S3 refuses a header that is added after the signature.
+/// The credentials for signing requests here instead of in `object_store`, because S3 refuses a
+/// header that is added after the signature.
 #[derive(Clone)]
 pub(super) struct Signer {
     pub(super) credentials: AwsCredentialProvider,
@@ -79,7 +81,7 @@ pub(super) struct Signer {
     pub(super) pays: bool,
 }
 
-/// An extension of a request for a listing: the parameter `marker`, which `object_store` lacks.
+/// A request extension that carries a listing's `marker` parameter, which `object_store` lacks.
 #[derive(Clone)]
 pub(super) struct Marker(pub(super) String);
 
@@ -159,14 +161,14 @@ impl Http {
             if !may_pass || left.is_zero() || !has_attempts {
                 return Err(error);
             }
-            // Parallel requests must not return all at once.
+            // Add jitter, so that parallel requests do not all retry at once.
             let jittered = pause / 2 + pause * (getrandom::u32().unwrap_or(0) % 64) / 128;
             tokio::time::sleep(jittered.max(asked.unwrap_or_default()).min(left)).await;
             pause = self.timeout.min(pause * 2);
         }
     }
 
-    /// Signs one attempt: a signature expires.
+    /// Signs a request. Each attempt is signed anew, because a signature expires.
     async fn sign(&self, mut request: Request<Bytes>) -> Result<Request<Bytes>> {
         let Some(Signer { credentials, region, pays }) = &self.signer else { return Ok(request) };
         let credential =
@@ -183,7 +185,7 @@ fn invalid(why: impl fmt::Display) -> Error {
     Fault::Usage.error(format!("the request is invalid: {why}"), "check the variables AWS_*")
 }
 
-/// Adds what `object_store` leaves out.
+/// Adds what `object_store` omits: the `marker` parameter, `Host`, and `Content-MD5`.
 async fn complete(
     mut request: HttpRequest,
     is_signed_here: bool,
@@ -209,7 +211,7 @@ fn is_listing(request: &Request<Bytes>) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "list-type=2"))
 }
 
-/// Returns the error in a response, unless `object_store` is to get the response.
+/// Returns the error that a response stands for, or `None` to pass it on to `object_store`.
 fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
     let (method, path, status) = (request.method(), request.uri().path(), response.status());
     let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));
@@ -218,7 +220,7 @@ fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error
     let has_error = || read.is_none() && response.body().windows(7).any(|it| it == b"<Error>");
     let is_expected = status.is_success() && !has_error()
         || status == StatusCode::NOT_FOUND && method == Method::DELETE
-        // The sign for `AWS_IMDSV1_FALLBACK`.
+        // `object_store` needs to see this 403, for `AWS_IMDSV1_FALLBACK`.
         || status == StatusCode::FORBIDDEN && path.ends_with("/latest/api/token");
     (!is_expected).then(|| refusals::of_response(response, read))
 }

@@ -1,7 +1,7 @@
 //! [`Bucket`]: the storage of an archive in S3.
 //!
-//! It needs list, get, put, multipart upload and delete, and nothing conditional. A bucket has a
-//! runtime of its own, which runs only while a caller waits.
+//! It needs list, get, put, multipart upload and delete, and no conditional request. A bucket has
+//! its own tokio runtime, which runs only while a caller waits.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -29,19 +29,19 @@ use crate::storage::{Role, Skip, Storage, Upload};
 use kat_wire::net::outside::Outside;
 use kat_wire::net::proxy::Proxies;
 
-/// The size of a part of an upload. S3 takes 10,000 of them, so a base may have 160 GB.
+/// The part size of a multipart upload. S3 allows 10,000 parts, so a base may have 160 GB.
 const PART_BYTES: usize = 16 << 20;
-/// A large object is read in so many ranges at a time, of this size each.
+/// How many byte ranges of a large object are downloaded in parallel, each of `RANGE_BYTES`.
 const RANGES: usize = 4;
 const RANGE_BYTES: u64 = 4 << 20;
 
 pub(crate) struct Bucket {
     store: AmazonS3,
     url: String,
-    /// Empty, or with a slash at its end.
+    /// The key prefix of the archive: empty, or ending in a slash.
     prefix: String,
     stop: CancellationToken,
-    /// Present until the drop.
+    /// The runtime for the bucket's requests. It is `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
@@ -70,9 +70,9 @@ impl Bucket {
         let signs = !is_set(Variable::SkipSignature) && !is_set(Variable::S3Express);
         let (pays, region) =
             (is_set(Variable::RequestPayer), builder.get_config_value(&Variable::Region));
-        // `Http` repeats the requests.
+        // `Http` does the retries.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-        // Not all servers have the deletion of many objects.
+        // Not all servers support bulk deletion.
         let builder =
             builder.with_bucket_name(name).with_retry(retry).with_disable_bulk_delete(true);
         let build = |builder: AmazonS3Builder, http| {
@@ -145,7 +145,7 @@ impl Bucket {
     }
 }
 
-/// Reads a switch as `object_store` does.
+/// Parses a boolean setting as `object_store` does.
 fn is_true(value: &str) -> bool {
     ["1", "true", "on", "yes", "y", "requester"].contains(&&*value.to_ascii_lowercase())
 }
@@ -222,7 +222,7 @@ impl Read for Download<'_> {
     }
 }
 
-/// An upload, which becomes a multipart one when it exceeds a part.
+/// The upload of one object, which becomes a multipart upload once it exceeds `PART_BYTES`.
 struct Parts<'a> {
     bucket: &'a Bucket,
     path: Path,
@@ -279,7 +279,7 @@ impl Upload for Parts<'_> {
 impl Drop for Parts<'_> {
     fn drop(&mut self) {
         if let (Some(upload), Some(runtime)) = (&mut self.upload, &self.bucket.runtime) {
-            // Also after a stop. If it fails, a lifecycle rule of the bucket removes the parts.
+            // Abort even after a stop. If that fails, a bucket lifecycle rule removes the parts.
             let abort =
                 async { tokio::time::timeout(Duration::from_millis(300), upload.abort()).await };
             runtime.block_on(abort).ok();
