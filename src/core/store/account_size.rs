@@ -8,15 +8,15 @@ use prost::Message;
 use super::command::{AccountChange, Request};
 use super::reader::Reader;
 
-/// The longest key of bbolt. etcd exits when it stores a user or role with a longer name.
+/// bbolt's maximum key length. etcd exits when it stores a user or role with a longer name.
 pub(super) const NAME_BYTES_MAX: usize = 32_768;
 
-/// The limit for the permissions of a role, and for the role names of a user. Each account is one
-/// row, and a snapshot with a row of 256 MiB cannot be imported.
+/// The size limit for the permissions of a role, and for the role names of a user. Each user or
+/// role is one row, and a snapshot with a row of 256 MiB cannot be imported.
 const GRANTS_BYTES_MAX: usize = 16 << 20;
 
 impl Reader {
-    /// Tells whether a request would make a user or a role too large.
+    /// Returns whether a request would make a user or a role too large.
     pub(crate) fn exceeds_account_size(&self, request: &Request) -> bool {
         let Request::Accounts(accounts) = request else { return false };
         match &accounts.change {
@@ -28,7 +28,8 @@ impl Reader {
             }
             Some(AccountChange::RoleGrantPermission(grant)) => {
                 let mut held = self.permissions_of(&grant.name).unwrap_or_default();
-                // A grant replaces that of its range, so a full role can still lose access.
+                // A grant replaces the permission for the same range, so a role at the limit can
+                // still have its access reduced.
                 if let Some(new) = &grant.perm
                     && let Some(at) = held
                         .iter()

@@ -9,11 +9,11 @@ use crate::engine::Batch;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
-/// Active alarms.
+/// The set of active alarms, each identified by its type and its member.
 #[derive(Default)]
 pub(super) struct Alarms(BTreeSet<Alarm>);
 
-/// What is wrong, by its number on the wire: an unknown type is kept, too.
+/// An alarm type, as its number in etcd's API, so that an unknown type is kept too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     rank: u8,
@@ -22,7 +22,7 @@ struct Kind {
 
 type Alarm = (Kind, u64);
 
-/// In front of a row whose type is no single byte.
+/// The first byte of the row key of an alarm whose type is unknown.
 const OTHER: u8 = 0;
 
 impl Kind {
@@ -30,7 +30,7 @@ impl Kind {
     const NO_SPACE: Kind = Kind::of(AlarmType::Nospace as i32);
     const NONE: Kind = Kind::of(AlarmType::None as i32);
 
-    /// The worse comes first.
+    /// Returns the type with this number. CORRUPT sorts first, then NOSPACE, then unknown types.
     const fn of(number: i32) -> Kind {
         let rank = match number {
             2 => 0,
@@ -42,7 +42,7 @@ impl Kind {
 }
 
 impl Alarms {
-    /// Takes a row.
+    /// Loads an alarm from the key of its stored row.
     pub(super) fn load(&mut self, key: &[u8]) -> Result<(), Damaged> {
         let read = || {
             let (kind, rest) = key.split_first()?;
@@ -59,23 +59,23 @@ impl Alarms {
         Ok(())
     }
 
-    /// All, by type and member.
+    /// Returns all active alarms, sorted by type and member.
     pub(super) fn all(&self) -> Vec<AlarmMember> {
         self.0.iter().map(|alarm| member(*alarm)).collect()
     }
 
-    /// Whether writes of any kind are refused.
+    /// Returns whether a CORRUPT alarm is active, which blocks all writes.
     pub(super) fn is_corrupt(&self) -> bool {
         self.0.iter().any(|(kind, _)| *kind == Kind::CORRUPT)
     }
 
-    /// Whether writes that take space are refused.
+    /// Returns whether a NOSPACE alarm is active, which blocks writes that need space.
     pub(super) fn is_full(&self) -> bool {
         self.0.iter().any(|(kind, _)| *kind == Kind::NO_SPACE)
     }
 
-    /// Lists, raises, clears: the alarms that the answer names, and whether
-    /// anything changed.
+    /// Lists, raises or clears alarms. Returns the alarms for the response, and whether the set of
+    /// active alarms changed.
     pub(super) fn carry_out(
         &mut self,
         request: &AlarmRequest,

@@ -1,9 +1,9 @@
-//! The store applies the entries of the log: the only place where its state
+//! [`Store`]: applies the entries of the raft log, which is the only way in which its state
 //! changes.
 //!
-//! An entry is a batch: every command in it changes memory at once and leaves
-//! its rows in the batch, the batch is written, and then readers see all of it.
-//! What a command is refused for, it is refused for on every member.
+//! An entry is one engine batch. Each command changes the in-memory state at once, and adds its
+//! rows to the batch. Then the batch is written, and readers see the whole entry. A command that
+//! one member rejects is rejected for the same reason on every member.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,14 +28,14 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, Term};
 use kat_proto::kat::archive::Revision;
 
-/// What a member may set for itself; nothing in here changes an outcome.
+/// The store's settings that may differ between members. None of them changes a command's outcome.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The quota of this member in bytes: 0 is 2 GiB, negative is none.
     pub quota_bytes: i64,
-    /// Live values kept in memory.
+    /// The size limit of the in-memory cache of current values, in bytes.
     pub cache_bytes: usize,
-    /// Rows that a compaction looks at in one step.
+    /// The most rows that one step of a purge examines after a compaction.
     pub compaction_rows: usize,
 }
 
@@ -45,29 +45,29 @@ impl Default for Options {
     }
 }
 
-/// The state of one member.
+/// One member's state machine: its keys, leases, users, alarms and member list.
 pub struct Store {
     pub(super) shared: Arc<Shared>,
     pub(super) jobs: Jobs,
     pub(super) etcd_limits: Limits,
-    /// What readers look at: `shared`.
+    /// The pointer through which readers reach `shared`. It is swapped when the store is replaced.
     current: Arc<Current>,
 }
 
 impl Store {
-    /// A store with this state.
+    /// Creates a store from its loaded state and its pending purges.
     pub(super) fn new(shared: Arc<Shared>, jobs: Jobs) -> Store {
         let current = Arc::new(Current::new(Arc::clone(&shared)));
         Store { shared, jobs, etcd_limits: Limits::default(), current }
     }
 
-    /// A view for other threads.
+    /// Returns a handle through which any thread can read the store.
     pub fn reader(&self) -> Reader {
         Reader::new(Arc::clone(&self.current))
     }
 
-    /// Puts another store, as of a later entry, in the place of this one. Readers see it
-    /// at once; what they had begun goes on with the old one.
+    /// Replaces this store with a store at a later entry, such as an imported snapshot. New reads
+    /// see the new store at once; reads in progress finish on the old store.
     pub fn replace(&mut self, newer: Store) {
         let (applied, to) = (self.reader().applied(), newer.reader().applied());
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
@@ -83,14 +83,14 @@ impl Store {
         (self.shared, self.jobs) = (newer.shared, newer.jobs);
     }
 
-    /// Carries out an entry: one engine batch. `data` is empty for the entry
-    /// with which a raft leader begins.
+    /// Applies one raft log entry as one engine batch. `data` is empty for the no-op entry of a new
+    /// raft leader.
     pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
         self.apply_stamped(index, term, data, &mut Vec::new(), &mut Vec::new())
     }
 
-    /// Does the same, and adds time and author of each revision whose command has a stamp, and
-    /// the work that each answer has taken.
+    /// Applies an entry like `apply`. Also appends to `authors` the time and author of each
+    /// revision whose command has a stamp, and to `costs` the work that each command took.
     pub(crate) fn apply_stamped(
         &mut self,
         index: LogIndex,
@@ -135,7 +135,7 @@ impl Store {
         self.publish(index, term, before, work)
     }
 
-    /// Writes the batch, and lets readers see it.
+    /// Writes the entry's batch to the engine, and makes the entry visible to readers.
     fn publish(&self, applied: LogIndex, term: Term, before: Published, work: Work) -> Applied {
         let Work { mut batch, applied: done, .. } = work;
         let revision = self.shared.state.read().keyspace.revision;
@@ -182,7 +182,7 @@ impl Store {
         self.execute(index, request, work)
     }
 
-    /// Carries out a request that alarms and permissions admit.
+    /// Executes a request that has passed the alarm and permission checks.
     pub(super) fn execute(
         &mut self,
         index: LogIndex,
@@ -204,8 +204,7 @@ impl Store {
             Request::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(&checkpoint, work)),
             Request::LeaseExpire(expire) => {
                 for id in expire.ids {
-                    // A revocation may have come first; then the lease is gone
-                    // already.
+                    // The lease may have been revoked already.
                     self.end_lease(LeaseId(id), work);
                 }
                 Ok(Reply::Done)
@@ -217,7 +216,7 @@ impl Store {
             }
             Request::ClusterVersion(version) => {
                 self.shared.state.write().members.decide(version, &mut work.batch);
-                // The end of a migration ends the rules of its stock members.
+                // Once a migration is finished, the rules of stock etcd's release no longer apply.
                 let stock = self.shared.state.read().stock;
                 self.follow(stock, &mut work.batch);
                 Ok(Reply::Done)
@@ -292,7 +291,7 @@ impl Store {
         Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(self.revision()) }))
     }
 
-    /// Ends a lease, and its keys with it, in one revision; whether there was one.
+    /// Ends a lease, and deletes its keys in one revision. Returns whether the lease existed.
     fn end_lease(&self, id: LeaseId, work: &mut Work) -> bool {
         if !self.shared.state.read().leases.exists(id) {
             return false;
@@ -350,32 +349,32 @@ impl Store {
         })
     }
 
-    /// Gives back the space of a slice of what was compacted; true while there
-    /// is more to do.
+    /// Deletes the next slice of compacted rows. Returns true while there is more to purge.
     pub fn purge(&mut self) -> bool {
         let has_more = self.jobs.purge(&self.shared);
         self.shared.review_prefixes();
         has_more
     }
 
-    /// Whether the last purge has left the rows of lists.
+    /// Returns whether the last purge kept compacted rows that a slow range response still needed.
     pub(crate) fn has_leftovers(&self) -> bool {
         self.jobs.has_leftovers
     }
 
-    /// Begins to purge those rows if the store is nearly full; true if there is something to purge.
+    /// Schedules another purge if the last one kept rows and the store is nearly full. Returns true
+    /// if there is something to purge.
     pub(crate) fn maybe_repeat_purge(&mut self) -> bool {
         self.jobs.maybe_repeat(&self.shared)
     }
 
-    /// Called once the committed entries of the log have been applied again: the
-    /// hashes of compactions in it are not kept. etcd makes a compaction durable
-    /// before it answers, so after a crash it knows none of them.
+    /// Discards the hashes of replayed compactions. Call it once the committed entries have been
+    /// replayed at startup. etcd makes a compaction durable before it answers, so after a crash
+    /// etcd has none of those hashes either.
     pub fn catch_up(&mut self) {
         self.jobs.forget_hashes();
     }
 
-    /// The compaction that was finished since the last time, if one was.
+    /// Returns the compaction whose purge has finished since the previous call, if any.
     pub fn take_purged(&mut self) -> Option<Purged> {
         self.jobs.take_finished()
     }

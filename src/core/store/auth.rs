@@ -1,12 +1,12 @@
-//! [`Accounts`]: users, their roles, and what a role may.
+//! [`Accounts`]: the users, their roles, and the permissions of each role.
 //!
-//! Accounts may be written down long before they are enforced. Every change that
-//! is one makes a new auth revision, and leaves the revision of the keyspace
-//! alone. Passwords come as bcrypt hashes and are compared elsewhere: that takes
-//! too long for the applier, for which all writers wait.
+//! Users and roles can be defined long before authentication is enabled. Every effective change
+//! raises the auth revision, and leaves the keyspace revision alone. Passwords arrive as bcrypt
+//! hashes and are verified elsewhere: bcrypt is too slow for the applier, which all writers wait
+//! for.
 //!
-//! Tokens are not kept here: the replica keeps them in memory ([`TokenChange`]),
-//! and they end with the process.
+//! Tokens are not kept here: the replica keeps them in memory ([`TokenChange`]), and they end with
+//! the process.
 
 use std::collections::BTreeMap;
 
@@ -29,24 +29,24 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::log::Login;
 
-/// The user and the role that must be there while accounts are enforced.
+/// The name of the user and of the role that are required while authentication is on.
 pub(super) const ROOT: &str = "root";
 
-/// The revision of accounts that were never changed.
+/// The auth revision before any change of users or roles.
 pub(super) const FIRST_REVISION: u64 = 1;
 
-/// The row that says that accounts are enforced, and the row of their revision.
+/// The key of the row that exists while authentication is on.
 pub(super) const ON: &[u8] = b"on";
 pub(super) const REVISION: &[u8] = b"revision";
 
 impl Reduced {
-    /// What a change reduces, as far as the change alone tells.
+    /// Returns whose read access a change may reduce, judging by the request alone.
     fn by(change: &Change) -> Option<Reduced> {
         match change {
             Change::UserChangePassword(request) => Some(Reduced::Of(request.name.clone())),
             Change::UserDelete(request) => Some(Reduced::Of(request.name.clone())),
             Change::UserRevokeRole(request) => Some(Reduced::Of(request.name.clone())),
-            // A permission without reads may replace one with them.
+            // A permission without read access may replace a permission with read access.
             Change::RoleGrantPermission(request) => {
                 let reads = request.perm.as_ref().is_some_and(|it| grants(it, Access::Read));
                 (!reads).then_some(Reduced::OfAll)
@@ -69,7 +69,7 @@ pub(super) struct Accounts {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// By user; follows from the above.
+    /// The merged permissions of each user, derived from `users` and `roles`.
     rights: BTreeMap<String, Rights>,
     has_empty_keys: bool,
 }
@@ -93,7 +93,7 @@ pub(super) fn holds(user: &User, role: &str) -> bool {
 }
 
 impl Accounts {
-    /// Takes a row.
+    /// Loads one stored row: a user, a role, the auth revision, or the flag that auth is on.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
         self.try_load(key, row)
             .ok_or_else(|| Damaged(format!("bad row of a user or role: {key:?}")))
@@ -114,7 +114,7 @@ impl Accounts {
         Some(())
     }
 
-    /// Computes the rights of all users again.
+    /// Recomputes the merged permissions of all users.
     pub(super) fn refresh(&mut self) {
         let rights = |name: &String| (name.clone(), Rights::of(self.permissions_of_user(name)));
         self.rights = self.users.keys().map(rights).collect();
@@ -133,22 +133,22 @@ impl Accounts {
         names.filter_map(|role| self.roles.get(role)).flat_map(|role| &role.key_permission)
     }
 
-    /// Whether they are enforced.
+    /// Returns whether authentication is enabled.
     pub(super) fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Counts their changes.
+    /// Returns the auth revision, which rises with each change of users, roles or permissions.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// One user.
+    /// Looks up a user by name.
     pub(super) fn user(&self, name: &str) -> Result<&User, Denied> {
         self.users.get(name).ok_or(Denied::UserNotFound)
     }
 
-    /// What a role may.
+    /// Returns the permissions of a role. The role `root` may read and write all keys.
     pub(super) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Denied> {
         let found = self.roles.get(role).ok_or(Denied::RoleNotFound)?;
         if role != ROOT {
@@ -159,7 +159,7 @@ impl Accounts {
         Ok(vec![everything])
     }
 
-    /// What a user may.
+    /// Returns the merged permissions of a user's roles; `None` if the user does not exist.
     pub(super) fn rights(&self, user: &str) -> Option<&Rights> {
         self.rights.get(user)
     }
@@ -174,7 +174,7 @@ impl Accounts {
         self.roles.keys().cloned().collect()
     }
 
-    /// The hash with which a password is compared.
+    /// Returns a user's password hash, to verify a login.
     pub(super) fn password(&self, name: &str) -> Result<Vec<u8>, Denied> {
         if !self.is_on {
             return Err(Denied::AuthNotEnabled);
@@ -186,7 +186,8 @@ impl Accounts {
         Ok(user.password.to_vec())
     }
 
-    /// Applies a change by the rules of a storage format. Returns the token of a login.
+    /// Applies a change of users, roles or auth status, by the rules of storage format `format`.
+    /// Returns the token if the change is a login.
     pub(super) fn change(
         &mut self,
         change: Change,
@@ -226,8 +227,7 @@ impl Accounts {
         if is_without_password(user) {
             return Err(Denied::AuthFailed);
         }
-        // A signed token is made by the member that was asked, which has the
-        // keys.
+        // A JWT is made by the member that received the login, which has the signing keys.
         if login.prefix.is_empty() {
             return Ok(String::new());
         }
@@ -238,7 +238,7 @@ impl Accounts {
         Ok(token)
     }
 
-    /// What is on already stays on.
+    /// Enables authentication. Does nothing if it is already enabled.
     fn enable(&mut self, batch: &mut Batch) -> Result<(), Denied> {
         if self.is_on {
             return Ok(());
@@ -315,7 +315,7 @@ impl Accounts {
         Ok(())
     }
 
-    /// The role `root` needs no role of that name.
+    /// Grants a role to a user. The role `root` can be granted without having been created.
     fn grant_role(
         &mut self,
         request: pb::AuthUserGrantRoleRequest,
@@ -443,7 +443,7 @@ impl Accounts {
     }
 }
 
-/// A hash as it comes in a request, which may be a client's own.
+/// Decodes the base64 password hash of a request. A client may have computed the hash itself.
 fn hash(hashed_password: &str) -> Result<Bytes, Denied> {
     let hash = STANDARD.decode(hashed_password);
     hash.map(Bytes::from).map_err(|_malformed| Denied::NoPasswordUser)
@@ -453,7 +453,7 @@ fn is_without_password(user: &User) -> bool {
     user.options.is_some_and(|options| options.no_password)
 }
 
-/// The key of a user or role.
+/// Returns the row key of a user or role. `kind` is the prefix `USER` or `ROLE`.
 pub(super) fn row_key(kind: &str, name: &str) -> Vec<u8> {
     [kind.as_bytes(), name.as_bytes()].concat()
 }

@@ -1,8 +1,7 @@
-//! [`Body`]: the value of a row of `revisions`, an encoded `KeyValue`, looked
-//! at in place.
+//! [`Body`]: an encoded `KeyValue`, the value of a row of `revisions`, parsed without copying.
 //!
-//! Opening a store and purging it look at every row, and most of them for a few
-//! numbers only; decoding them would cost two allocations each.
+//! Opening a store and purging it visit every row, mostly for a few numbers only. A full decode
+//! would cost two allocations per row.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,7 +9,7 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use kat_proto::mvccpb::KeyValue;
 
-/// The tag of the first field.
+/// The protobuf tag of the field `key` of a `KeyValue`.
 const KEY: u8 = 0x0a;
 
 /// The fields of an encoded `KeyValue`.
@@ -25,7 +24,7 @@ pub(super) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Reads a row; `None` if it is none of ours.
+    /// Parses an encoded `KeyValue`; `None` if it is malformed or has an unknown field.
     pub(super) fn parse(mut bytes: &'a [u8]) -> Option<Body<'a>> {
         let mut body = Body::default();
         while !bytes.is_empty() {
@@ -51,7 +50,7 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Refuses a number that does not fit into 64 bits, as the decoder of a row does.
+/// Reads a varint. Refuses a number that does not fit into 64 bits, as prost does.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     decode_varint(bytes).ok()
 }
@@ -61,9 +60,8 @@ fn slice<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..len)
 }
 
-/// Encodes a `KeyValue` under a key, and makes its key and value parts of the
-/// encoded bytes, so that a copy in the cache does not keep the whole raft entry
-/// in memory.
+/// Encodes `kv` with `key` as its key. The key and value of `kv` then point into the encoded bytes,
+/// so that a copy in the cache does not keep the whole raft entry in memory.
 pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
     let room = encoded_len(key.len()) + kv.encoded_len();
     let mut bytes = Vec::with_capacity(room);
@@ -89,7 +87,7 @@ fn encode_key(key: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The length of the row of a deletion.
+/// Returns the length of the tombstone row for `key`, in bytes.
 pub(super) fn tombstone_len(key: &[u8]) -> usize {
     encoded_len(key.len())
 }
@@ -98,7 +96,7 @@ fn encoded_len(key: usize) -> usize {
     if key == 0 { 0 } else { 1 + encoded_len_varint(key as u64) + key }
 }
 
-/// Decodes a row that this store has written; key and value are parts of it.
+/// Decodes a row that this store has written. The key and value share the row's memory.
 pub(super) fn decode(bytes: Bytes) -> KeyValue {
     KeyValue::decode(bytes).expect("rows were encoded here")
 }

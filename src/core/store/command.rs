@@ -1,8 +1,8 @@
 //! The commands that the store applies, and their replies.
 //!
-//! An entry is read in two steps, because prost refuses what is nested too
-//! deeply: a command that cannot be decoded in whole still has an id, and the
-//! caller that waits for it gets an answer.
+//! An entry is decoded in two steps, because prost refuses messages that are nested too deeply. A
+//! command that cannot be decoded completely then still has its proposal ID, so its caller gets an
+//! answer.
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,10 +14,10 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{MemberId, ProposalId};
 use kat_proto::kat::log;
 
-/// One change, as the log holds it: etcd's own request.
+/// The request of a command in the raft log. Most variants are etcd's own request messages.
 pub type Request = log::command::Request;
 
-/// One change of users, roles and rights.
+/// A request that changes users, roles, permissions or the auth status, or that logs in.
 pub type AccountChange = log::accounts::Change;
 
 /// The user or agent that sent a command. The default is a client without a user,
@@ -26,59 +26,59 @@ pub type AccountChange = log::accounts::Change;
 pub struct Caller {
     /// The user's name.
     pub user: String,
-    /// The auth revision at which the rights were last checked.
+    /// The auth revision at which the caller's credentials were last checked.
     pub auth_revision: u64,
-    /// Whether this is the agent of a member, which users and roles do not bind.
+    /// Whether the caller is a member's own kat agent, which bypasses permission checks.
     pub is_agent: bool,
 }
 
 impl Caller {
-    /// The agent of a member, on its own behalf.
+    /// Returns the caller for commands that a member's kat agent sends on its own behalf.
     pub fn agent() -> Caller {
         Caller { is_agent: true, ..Caller::default() }
     }
 
-    /// The agent that has made its member the only one. Its compaction may name a future revision,
-    /// at which the store then continues. No other command of an agent has a user.
+    /// Returns the caller for an agent that has forced a single-member cluster. Its compaction may
+    /// name a future revision, at which the store then continues. No other agent command has a
+    /// user.
     #[doc(hidden)]
     pub fn recovery() -> Caller {
         Caller { user: "recover".to_owned(), ..Caller::agent() }
     }
 }
 
-/// The answer to a command that was carried out. Headers carry the revision alone
-/// (sub-responses of a txn too); the gRPC service adds the ids and the term.
+/// The response to a successful command. Its headers, including those within a txn, carry only the
+/// revision; the gRPC service adds the IDs and the term.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// To a put.
+    /// The response to a Put.
     Put(pb::PutResponse),
-    /// To a deletion.
+    /// The response to a DeleteRange.
     DeleteRange(pb::DeleteRangeResponse),
-    /// To a txn.
+    /// The response to a Txn.
     Txn(pb::TxnResponse),
-    /// To a compaction.
+    /// The response to a compaction.
     Compact(pb::CompactionResponse),
-    /// To a grant.
+    /// The response to a lease grant.
     LeaseGrant(pb::LeaseGrantResponse),
-    /// To a revocation.
+    /// The response to a lease revocation.
     LeaseRevoke(pb::LeaseRevokeResponse),
-    /// To a checkpoint of leases.
+    /// The response to a lease checkpoint.
     LeaseCheckpoint(pb::LeaseCheckpointResponse),
-    /// To a question about alarms.
+    /// The response to a request that lists, raises or clears alarms.
     Alarm(pb::AlarmResponse),
-    /// To a change of users, roles and rights: the revision of the keyspace,
-    /// which it leaves alone.
+    /// The response to a change of users, roles or permissions: the unchanged keyspace revision.
     Accounts(i64),
-    /// To a login: the token.
+    /// The response to a login.
     Token {
-        /// What the user shows from now on.
+        /// The auth token that the client sends with later calls.
         token: String,
         /// The revision of the keyspace.
         revision: i64,
     },
-    /// To a change of members: all of them, as they are behind it.
+    /// The response to a membership change: all members after the change.
     Members(Vec<pb::Member>),
-    /// To a command that only members propose.
+    /// The empty response to an internal command, which only members propose.
     Done,
 }
 
@@ -91,7 +91,7 @@ pub(super) fn operation(request: &Request) -> &'static str {
         Request::Txn(_) => "Txn",
         Request::Compact(_) => "Compaction",
         Request::LeaseGrant(_) => "LeaseGrant",
-        // A lease that runs out is revoked by the raft leader.
+        // The raft leader revokes a lease that expires.
         Request::LeaseRevoke(_) | Request::LeaseExpire(_) => "LeaseRevoke",
         Request::LeaseCheckpoint(_) => "LeaseCheckpoint",
         Request::Alarm(_) => "Alarm",
@@ -120,12 +120,12 @@ pub(super) fn operation(request: &Request) -> &'static str {
     }
 }
 
-/// The format of entries.
+/// The version of the entry encoding, in the first field of each entry.
 const FORMAT: u32 = 1;
 /// The number of the field `commands` in an entry.
 const COMMANDS_TAG: u32 = 2;
 
-/// The first bytes of an entry (`kat.log.Entry`): its format.
+/// Returns the start of an encoded entry (`kat.log.Entry`): its format, without any commands.
 pub fn begin_entry() -> Vec<u8> {
     log::Entry { format: FORMAT, commands: Vec::new() }.encode_to_vec()
 }
@@ -136,7 +136,7 @@ pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, reques
     append_stamped(out, id, caller, request, None);
 }
 
-/// Does the same for a command that may have a stamp.
+/// Appends a command like `append_command`, with an optional stamp of its time and origin.
 pub(crate) fn append_stamped(
     out: &mut Vec<u8>,
     id: ProposalId,
@@ -159,7 +159,7 @@ pub(crate) fn append_stamped(
     stamped.and_then(|()| command.encode(out)).expect("a vector grows");
 }
 
-/// An entry whose commands are still bytes.
+/// An entry whose commands are not decoded yet.
 #[derive(Message)]
 struct Envelope {
     #[prost(uint32, tag = "1")]
@@ -168,24 +168,24 @@ struct Envelope {
     commands: Vec<Bytes>,
 }
 
-/// A command of which nothing is wanted but its name.
+/// A command of which only the proposal ID is decoded.
 #[derive(Message)]
 struct Named {
     #[prost(message, optional, tag = "1")]
     id: Option<log::ProposalId>,
 }
 
-/// What a command holds: its name, and who asks for what, if that can be read at all.
+/// A decoded command: its proposal ID, its caller and request unless those are undecodable, and its
+/// stamp.
 type Command = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
 
-/// Whether an entry is one that this version can carry out. All members end that meet
-/// another one in their logs, so a raft leader takes none from a newer member, or from one
-/// that is not of this kind.
+/// Returns whether this version can apply an entry. A member crashes on an unknown entry in its
+/// log, so a raft leader refuses such a proposal from a newer member or from another program.
 pub fn is_known_entry(data: &Bytes) -> bool {
     if is_etcd_entry(data) { is_readable(data) } else { parse_entry(data).is_ok() }
 }
 
-/// The commands of an entry.
+/// Decodes the commands of an entry. Panics if the entry is malformed or of a newer format.
 pub(super) fn read_entry(data: &Bytes) -> Vec<Command> {
     if data.is_empty() {
         return Vec::new();
@@ -206,7 +206,7 @@ fn read_command(bytes: Bytes) -> Result<Command, String> {
         let named = Named::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
         return Ok((name(named.id), None, None));
     };
-    // Members that skip what they do not know would no longer be alike.
+    // Members that skipped an unknown command would diverge from the others.
     let is_known = match &command.request {
         None => false,
         Some(Request::Accounts(accounts)) => accounts.change.is_some(),

@@ -1,12 +1,10 @@
-//! Compaction: a number that takes effect at once, and space that comes back
-//! later in slices.
+//! Compaction: the compact revision takes effect at once, and a purge frees the space later.
 //!
-//! A purge walks over the rows up to the compact revision, once, and removes
-//! those that no read can find any more; on the way it makes the HashKV of that
-//! revision, as etcd does. It waits while the server itself reads at a revision
-//! below, and leaves the rows that older lists have yet to send (`pins.rs`) to
-//! the next purge, which a full store begins without a compaction. After a restart
-//! it begins at the first row that is left.
+//! A purge scans the rows up to the compact revision once, in slices, and deletes the rows that no
+//! read can reach. During the scan it computes the HashKV of that revision, as etcd does. A purge
+//! waits while the server itself reads at an older revision. It keeps the rows that slow range
+//! responses have yet to send (`pins.rs`) for the next purge, which a nearly full store starts
+//! without a compaction. After a restart, a purge begins at the first remaining row.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -21,52 +19,54 @@ use super::schema::{META, REVISIONS, meta, number, revision_start};
 use super::view::Shared;
 use crate::engine::Batch;
 
-/// Rows within a slice that a purge before it has removed, about: the engine
-/// steps over each of them until it has rewritten its files.
+/// About the most rows, deleted by earlier purges, that one slice may span. The engine has to skip
+/// each deleted row until it has rewritten its files.
 const SLICE_REMOVED_MAX: u64 = 10_000;
-/// Revisions that are remembered for this, until the next start. The oldest go
+/// The most slice boundaries kept in `Jobs::stops`, which is in memory only. The oldest is dropped
 /// first: the engine has rewritten those files long since.
 const STOPS_MAX: usize = 1000;
-/// Bytes that a slice reads, while the next entry waits. Of a split row it reads only the stub.
+/// The most bytes that one slice of a purge reads, while the next entry waits. For a large, split
+/// row only the stub is read.
 const SLICE_BYTES_MAX: usize = 1 << 20;
-/// Compactions that wait for their purge: the one under way and the newest. One
-/// in between is covered by the newest.
+/// The most compactions that wait for their purge: the running one and the newest. The newest purge
+/// covers any compaction in between.
 const JOBS_MAX: usize = 2;
-/// The percentage of the quota from which leftovers do not wait for the next compaction.
+/// The percentage of the quota above which rows that a purge has kept are purged again, without
+/// waiting for the next compaction.
 const FULL_PERCENT: i64 = 80;
 
-/// Compactions: how far, and what is still to be purged.
+/// The compact revision, and the queue of compactions whose rows are still to be purged.
 pub(super) struct Jobs {
     /// The compact revision; -1 if there was none.
     pub(super) scheduled: i64,
     queue: VecDeque<Job>,
-    /// Rows in a slice.
+    /// The most rows that one slice of a purge examines.
     slice_rows_max: usize,
-    /// Whether the last purge left rows to the next one.
+    /// Whether the last purge kept compacted rows for range responses that were still being sent.
     pub(super) has_leftovers: bool,
-    /// Revisions at which a slice stops, because purges have removed many rows
-    /// right below.
+    /// Revisions at which a slice ends, because earlier purges have deleted many rows just below.
     stops: BTreeSet<i64>,
-    /// The last that was finished, until [`Jobs::take_finished`].
+    /// The last finished purge, until [`Jobs::take_finished`] returns it.
     finished: Option<Purged>,
 }
 
 struct Job {
     to: i64,
-    /// The older revisions of lists whose rows stay; unknown until it begins.
+    /// The older revisions whose rows stay for unfinished range responses; `None` until the purge
+    /// begins.
     listed: Option<Vec<i64>>,
-    /// Rows that it removed so far.
+    /// The number of rows deleted so far.
     removed: u64,
-    /// The first row that was not looked at.
+    /// The key of the first row that the purge has not examined yet.
     next: Vec<u8>,
     hasher: Hasher,
-    /// Whether the compaction before had finished when this one came: etcd
-    /// keeps the hash only then.
+    /// Whether the previous purge had finished when this compaction arrived. etcd keeps the
+    /// compaction's hash only in that case.
     is_whole: bool,
 }
 
 impl Jobs {
-    /// As a store left them.
+    /// Restores the purge queue from the stored revisions, and resumes an unfinished purge.
     pub(super) fn new(
         scheduled: i64,
         finished: i64,
@@ -81,7 +81,7 @@ impl Jobs {
         Jobs { scheduled, queue, slice_rows_max, has_leftovers, stops, finished: None }
     }
 
-    /// A compaction, at a store of some revision.
+    /// Compacts to revision `to`, and queues the purge. `revision` is the store's current revision.
     pub(super) fn schedule(
         &mut self,
         to: i64,
@@ -110,7 +110,7 @@ impl Jobs {
         !self.queue.is_empty()
     }
 
-    /// Purges a slice; whether there is more to do.
+    /// Purges one slice of rows. Returns whether there is more to purge.
     pub(super) fn purge(&mut self, shared: &Arc<Shared>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
@@ -134,7 +134,7 @@ impl Jobs {
             let hashed = job.hasher.finish();
             let (revision, rows) = (job.to, job.removed);
             self.finished = Some(Purged { revision, rows, hash: hashed.hash });
-            // etcd's hash has no rows in it that an earlier purge left.
+            // etcd's hash would not include the rows that an earlier purge kept.
             if job.is_whole && !self.has_leftovers {
                 shared.hashes.lock().push(hashed);
             }
@@ -145,14 +145,14 @@ impl Jobs {
         !self.queue.is_empty()
     }
 
-    /// Keeps no hash of what waits for its purge.
+    /// Prevents the queued purges from recording their compaction's hash.
     pub(super) fn forget_hashes(&mut self) {
         for job in &mut self.queue {
             job.is_whole = false;
         }
     }
 
-    /// The compaction that was finished since the last time, if one was.
+    /// Returns the compaction whose purge has finished since the previous call, if any.
     pub(super) fn take_finished(&mut self) -> Option<Purged> {
         self.finished.take()
     }
@@ -164,7 +164,7 @@ impl Job {
         Job { to, listed: None, removed: 0, next: Vec::new(), hasher, is_whole }
     }
 
-    /// Looks at a slice of rows; whether those were the last.
+    /// Purges the next slice of rows. Returns true if the purge is complete.
     fn slice(
         &mut self,
         shared: &Shared,

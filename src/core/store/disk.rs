@@ -1,4 +1,4 @@
-//! The disk of a store: its space, its rewrites, and reads that have to wait for it.
+//! The store's use of its disk: space estimates, file rewrites, and reads that miss the cache.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ impl State {
 }
 
 impl Reader {
-    /// Estimates the disk space of the rows in use. Quotas count them before their compression.
+    /// Estimates the disk space of the rows in use, after compression. Quotas count the
+    /// uncompressed size instead.
     #[doc(hidden)]
     pub fn stored_bytes(&self) -> u64 {
         self.shared().state.read().stored_bytes()
@@ -34,7 +35,8 @@ impl Reader {
         }
     }
 
-    /// Returns the size of a store that takes so much disk space, and compresses like this one.
+    /// Returns the uncompressed size of a store that would fill `disk_bytes`, at this store's
+    /// compression ratio.
     #[doc(hidden)]
     pub fn fitting_into(&self, disk_bytes: u64) -> u64 {
         let shared = self.shared();
@@ -43,20 +45,20 @@ impl Reader {
         (bytes / u128::from(state.stored_bytes())).try_into().unwrap_or(u64::MAX)
     }
 
-    /// Tells whether reads have waited for the disk of late.
+    /// Returns whether recent reads have had to wait for the disk.
     #[doc(hidden)]
     pub fn is_cold(&self) -> bool {
         self.shared().engine.is_cold()
     }
 
-    /// Tells whether a get is likely to wait for the disk.
+    /// Returns whether a single-key read is likely to wait for the disk.
     #[doc(hidden)]
     pub fn is_cold_get(&self, get: &RangeRequest) -> bool {
         let (shared, at) = (self.shared(), if get.revision > 0 { get.revision } else { i64::MAX });
         shared.engine.is_cold() && shared.state.read().keyspace.in_memory(&get.key, at).is_none()
     }
 
-    /// Brings what keys held before these revisions into the engine's cache.
+    /// Loads into the engine's cache the version that each key had just before its given revision.
     pub(crate) fn prefetch_before(&self, keys: impl IntoIterator<Item = (Bytes, Revision)>) {
         let shared = Arc::clone(&self.shared());
         let row = |(key, revision): (Bytes, Revision)| {
@@ -72,46 +74,46 @@ impl Reader {
         engine.panic().or_else(|| Some(Cause::Other.with(engine.failure()?)))
     }
 
-    /// Makes everything durable that is applied.
+    /// Flushes the store, so that all applied entries are durable.
     pub fn flush(&self) {
         self.shared().engine.flush();
     }
 
-    /// Rewrites some files of the engine: small ones, those of an earlier format, and on a tight
-    /// disk those with deleted rows. Returns whether more of them wait.
+    /// Rewrites some of the engine's files: small files, files of an earlier format, and, if the
+    /// disk is nearly full, files with deleted rows. Returns whether more files need a rewrite.
     pub(crate) fn rewrite_tables(&self) -> bool {
-        // Held, so that the store may be replaced meanwhile.
+        // Clone the `Arc`, so that the store can be replaced during the rewrite.
         let shared = Arc::clone(&self.shared());
         shared.engine.reclaim(self.stored_bytes())
             || shared.engine.merge_tables()
             || self.convert(STEP_BYTES)
     }
 
-    /// Tells whether the disk is nearly full, and waits for a rewrite to free deleted rows.
+    /// Returns whether the disk is nearly full, and needs a rewrite to free deleted rows.
     pub(crate) fn awaits_space(&self) -> bool {
         self.shared().engine.awaits_reclaim(self.stored_bytes())
     }
 
-    /// Tells whether a snapshot or another long read keeps deleted rows.
+    /// Returns whether a snapshot or another long read prevents deleted rows from being freed.
     #[doc(hidden)]
     pub fn is_frozen(&self) -> bool {
         0 < self.shared().engine.frozen_count()
     }
 
-    /// Tells whether the engine has found a damaged table, which prevents a defragmentation.
+    /// Returns whether the engine has found a damaged SST file, which prevents a defragmentation.
     #[doc(hidden)]
     pub fn has_damaged_table(&self) -> bool {
         self.shared().engine.has_damaged_table()
     }
 
-    /// Gives the space of deleted rows back to the file system, which may take long. The engine
-    /// writes all other rows once more for that, and those that a snapshot still reads. Returns
-    /// false if the disk has too little space.
+    /// Returns the space of deleted rows to the file system, which may take long. The engine
+    /// rewrites all live rows, and the rows that a snapshot still reads. Returns false if the disk
+    /// has too little free space for the rewrite.
     pub fn defragment(&self) -> bool {
         let in_use = self.stored_bytes();
-        // Held, so that the store may be replaced meanwhile.
+        // Clone the `Arc`, so that the store can be replaced during the rewrite.
         let shared = Arc::clone(&self.shared());
-        // A quarter more, because clients go on writing.
+        // Require a quarter more, because clients continue to write.
         let has_room = |bytes| shared.engine.free_bytes() >= bytes + bytes / 4;
         let fits = || match self.is_frozen() {
             true => has_room(in_use.max(shared.engine.disk_bytes())) && !self.awaits_space(),

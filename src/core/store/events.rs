@@ -1,19 +1,18 @@
-//! Events: what an applied entry did to keys, and how to find them again later
-//! (`read/history.rs`).
+//! Events: the changes that an applied entry made to keys. `read/history.rs` reads past events.
 
 use bytes::Bytes;
 
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
-/// What a key held before an event.
+/// A key's state before an event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Previous {
-    /// It did not exist.
+    /// The key did not exist.
     None,
-    /// It held this: an encoded `KeyValue`.
+    /// The key's previous version, as an encoded `KeyValue`.
     Known(Bytes),
-    /// It is in the history: `Reader::before` finds it.
+    /// The previous version is not in memory. `Reader::before` reads it from the history.
     Unknown,
 }
 
@@ -22,29 +21,29 @@ pub enum Previous {
 pub struct Event {
     /// Whether the key was deleted; `kv` then has the key and `mod_revision` only.
     pub deleted: bool,
-    /// The key as it is now.
+    /// The key and its value after the change.
     pub kv: KeyValue,
-    /// What it held at the revision before, unless it was created at this one.
+    /// The key's state at the previous revision, unless the key was created at this revision.
     pub previous: Previous,
 }
 
-/// Everything that happened at one revision, in order.
+/// All events of one revision, in order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Changes {
-    /// The revision.
+    /// The revision at which the events happened.
     pub revision: Revision,
-    /// At least one event; none for a lease that ends with more keys than a memory limit allows
-    /// events for. The history has them.
+    /// The events. Empty only if a lease has ended with more keys than the memory limit allows
+    /// events for; those events must be read from the history.
     pub events: Vec<Event>,
 }
 
-/// A piece of history.
+/// A batch of past events, and the revision at which to continue reading.
 #[derive(Clone, Debug, PartialEq)]
 pub struct History {
     /// The revisions at which something matched, ascending, with the matching
     /// events alone.
     pub changes: Vec<Changes>,
-    /// Everything below has been looked at; greater than the store's revision
-    /// at the end of history.
+    /// The first revision that has not been read yet. At the end of the history, it is greater than
+    /// the store's revision.
     pub next: Revision,
 }

@@ -1,6 +1,7 @@
-//! Checks before a command is applied: alarms, and the rights of its caller. The
-//! quota is checked by the member that proposes the command, not here: a command
-//! that is in the log is applied by all members, even beyond the quota.
+//! The checks before a command is applied: alarms, and the caller's permissions.
+//!
+//! The quota is checked by the member that proposes the command, not here: a command that is in the
+//! log is applied by all members, even beyond the quota.
 
 use std::cell::Cell;
 
@@ -20,27 +21,27 @@ use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequ
 use kat_proto::ids::LeaseId;
 use kat_proto::kat::log::LeaseExpire;
 
-/// The rights of one caller, to be checked for a request.
+/// A checker of one caller's permissions.
 pub(super) struct Check<'a> {
     accounts: &'a Accounts,
     leases: &'a Leases,
     caller: &'a Caller,
     rules: Rules,
-    /// The lease whose keys the caller was last found to be allowed to change: the
-    /// puts of a txn often have the same.
+    /// The last lease whose keys the caller was allowed to change. It is cached because the puts of
+    /// a txn often share a lease.
     lease: Cell<Option<LeaseId>>,
 }
 
 type Checked = Result<(), Denied>;
 
 impl Check<'_> {
-    /// Whether users and roles do not matter for this caller.
+    /// Returns whether permission checks are skipped: auth is off, or the caller is the agent.
     fn is_exempt(&self) -> bool {
         !self.accounts.is_on() || self.caller.is_agent
     }
 
-    /// Whether a command other than a txn may be carried out. Commands that only members propose
-    /// always may, and so may those that the proposing member has checked.
+    /// Checks the permissions for a command other than a txn. Internal commands always pass, and so
+    /// do commands that the proposing member has checked.
     fn command(&self, request: &Request) -> Checked {
         if self.is_exempt() {
             return Ok(());
@@ -57,7 +58,7 @@ impl Check<'_> {
         }
     }
 
-    /// Whether the caller has the role `root`.
+    /// Checks that the caller has the role `root`.
     pub(super) fn administer(&self) -> Checked {
         if self.is_exempt() {
             return Ok(());
@@ -69,7 +70,7 @@ impl Check<'_> {
         if holds(user, ROOT) { Ok(()) } else { Err(Denied::PermissionDenied) }
     }
 
-    /// Whether the caller may use all keys of a range.
+    /// Checks that the caller has `access` to all keys of a range.
     pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Checked {
         self.keys(|rights| {
             let range = KeyRange::new(key, range_end);
@@ -85,12 +86,13 @@ impl Check<'_> {
         })
     }
 
-    /// Whether the caller may use keys that its rights are compared with.
+    /// Checks that the caller is logged in, and is root or has permissions that satisfy
+    /// `are_allowed`.
     fn keys(&self, are_allowed: impl Fn(&Rights) -> bool) -> Checked {
         if self.is_exempt() {
             return Ok(());
         }
-        // A caller that has logged in has a revision.
+        // A caller that has logged in has a nonzero auth revision.
         if self.caller.auth_revision == 0 {
             return Err(Denied::UserEmpty);
         }
@@ -110,8 +112,8 @@ impl Check<'_> {
         }
     }
 
-    /// Whether the caller may use all keys of a lease; without keys, any caller
-    /// may.
+    /// Checks that the caller has `access` to all keys of a lease. A lease without keys always
+    /// passes.
     pub(super) fn lease(&self, id: LeaseId, access: Access) -> Checked {
         if self.rules.has(Change::RootRevokes) && self.administer().is_ok() {
             return Ok(());
@@ -135,7 +137,7 @@ impl Check<'_> {
         if put.prev_kv { self.range(Access::Read, &put.key, &Bytes::new()) } else { Ok(()) }
     }
 
-    /// Whether the caller may delete a range, and see what it held if it asks to.
+    /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
     pub(super) fn delete(&self, delete: &DeleteRangeRequest) -> Checked {
         self.range(Access::Write, &delete.key, &delete.range_end)?;
         if delete.prev_kv {
@@ -144,7 +146,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Whether the caller may do whatever a txn could come to.
+    /// Checks the caller's permissions for the compares and both branches of a txn.
     pub(super) fn txn(&self, txn: &TxnRequest) -> Checked {
         for compare in &txn.compare {
             self.range(Access::Read, &compare.key, &compare.range_end)?;
@@ -164,9 +166,9 @@ impl Check<'_> {
     }
 }
 
-/// What etcd adds to a key and its value.
+/// The overhead that etcd's quota check adds to a put's key and value, in bytes.
 const PUT_COST: u64 = 256;
-/// What etcd takes a lease to need.
+/// The size that etcd's quota check assumes for a lease, in bytes.
 const LEASE_COST: u64 = 64;
 
 /// The state and the rules that decide whether a command may be applied.
@@ -182,14 +184,14 @@ impl State {
         Gate { accounts: &self.accounts, leases: &self.leases, alarms: &self.alarms, rules }
     }
 
-    /// The rights of a caller.
+    /// Returns a checker of the caller's permissions, with the rules for kat's own clients.
     pub(super) fn check<'a>(&'a self, caller: &'a Caller) -> Check<'a> {
         self.gate(Rules::OWN).check(caller)
     }
 }
 
 impl<'a> Gate<'a> {
-    /// Whether a command may be applied: first alarms, then permissions.
+    /// Checks that a command may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
         if let Request::Txn(txn) = request {
             return self.admit_txn(caller, txn);
@@ -198,7 +200,7 @@ impl<'a> Gate<'a> {
         if self.checks_auth() { Ok(self.check(caller).command(request)?) } else { Ok(()) }
     }
 
-    /// Does the same for a txn.
+    /// Checks that a txn may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
         let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
         self.check_alarms(caller, true, || match self.rules.has(Change::NestedPutsCost) {
@@ -239,7 +241,7 @@ impl<'a> Gate<'a> {
     }
 }
 
-/// Whether a request of a client may be proposed.
+/// Checks alarms and permissions before a client's request is proposed.
 pub(super) fn admit(state: &State, caller: &Caller, request: &Request) -> Result<(), Rejection> {
     state.gate(Rules::OWN).admit(caller, request)
 }
@@ -266,8 +268,8 @@ fn is_mutation(request: &Request) -> bool {
     }
 }
 
-/// Bytes that a request may add, as etcd estimates them; what adds none is
-/// never refused for want of space.
+/// Returns the bytes that a request may add, as etcd estimates them. A request that adds none is
+/// never refused for lack of space.
 pub fn cost(request: &Request) -> u64 {
     match request {
         Request::Put(put) => put_cost(put),

@@ -5,15 +5,15 @@ use bytes::Bytes;
 /// A range of keys: one key, half-open, or from a key on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
-    /// The first key.
+    /// The first key of the range.
     pub from: Bytes,
-    /// The first key behind it; `None` is the end of all keys.
+    /// The exclusive end of the range; `None` if the range has no upper bound.
     pub to: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// From etcd's two fields: no end is one key, an end of one zero byte is
-    /// everything from the key on, an empty key with such an end is everything.
+    /// Converts etcd's `key` and `range_end`. An empty end selects one key. An end of one zero byte
+    /// selects all keys from `key` on, which is every key if `key` is empty.
     pub fn new(key: &Bytes, range_end: &Bytes) -> KeyRange {
         let to = match range_end.as_ref() {
             [] => Some(successor(key)),
@@ -23,24 +23,24 @@ impl KeyRange {
         KeyRange { from: key.clone(), to }
     }
 
-    /// Whether the key lies within.
+    /// Returns whether the range contains `key`.
     pub fn holds(&self, key: &[u8]) -> bool {
         *self.from <= *key && self.to.as_ref().is_none_or(|to| *key < **to)
     }
 
-    /// The only key, if there can be only one.
+    /// Returns the range's key, if the range covers exactly one key.
     pub fn single(&self) -> Option<&Bytes> {
         let rest = self.to.as_ref()?.strip_prefix(self.from.as_ref())?;
         (rest == [0]).then_some(&self.from)
     }
 
-    /// Whether no key can lie within.
+    /// Returns whether the range can contain no key, because its end is not after its start.
     pub fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)
     }
 }
 
-/// The first key behind a key.
+/// Returns the smallest key that sorts after `key`.
 pub(super) fn successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);

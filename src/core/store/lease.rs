@@ -1,9 +1,8 @@
 //! [`Leases`]: all leases, and the keys attached to each.
 //!
-//! Time is not here: the raft leader's lessor keeps the clocks, and proposes
-//! what follows from them. A row holds what was granted and what a checkpoint
-//! last recorded; which keys are attached follows from the newest version of
-//! each key, and is found anew when the store is opened.
+//! Lease deadlines are not here: the raft leader's lessor keeps them, and proposes the expiries. A
+//! lease's row holds its granted TTL and its last checkpoint. The attached keys are not stored:
+//! they are derived from the newest version of each key when the store is opened.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,20 +16,21 @@ use crate::engine::Batch;
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use kat_proto::ids::{LeaseId, Term};
 
-/// Seconds; more would overflow clocks.
+/// The longest lease TTL, in seconds. A longer TTL would overflow a deadline.
 pub(super) const TTL_MAX: i64 = 9_000_000_000;
 
-/// The memory of a lease with its clock, and that of an attached key besides its bytes.
+/// The estimated memory of a lease with its deadline, in bytes.
 const LEASE_BYTES: usize = 256;
 const ATTACHED_BYTES: usize = 64;
 
-/// The bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`], and the rest.
+/// The number of low bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`]. The
+/// other bits hold the term.
 const SECONDS_BITS: u32 = 34;
 const TERM_MASK: u64 = (1 << (63 - SECONDS_BITS)) - 1;
 
-/// The seconds that a lease had left, and the low bits of the leader's term.
+/// A lease checkpoint: the seconds that a lease had left, and the low bits of the leader's term.
 ///
-/// Commands and rows hold it as one negative number in place of the remaining TTL. Versions that
+/// Commands and rows encode it as one negative number in place of the remaining TTL. Versions that
 /// make no checkpoints treat a negative remaining TTL as none, so they give the lease its full TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
@@ -39,22 +39,22 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Makes the checkpoint of a leader.
+    /// Creates a checkpoint of `seconds` remaining, taken by the leader of `term`.
     pub(crate) fn new(seconds: i64, term: Term) -> Checkpoint {
         Checkpoint { seconds: seconds.clamp(1, TTL_MAX), term: term.0 & TERM_MASK }
     }
 
-    /// Tells whether the leader of this term made it.
+    /// Returns whether the leader of `term` took this checkpoint.
     pub(crate) fn is_of(self, term: Term) -> bool {
         self.term == term.0 & TERM_MASK
     }
 
-    /// Returns the number for a command or a row.
+    /// Encodes the checkpoint as a negative remaining TTL, for a command or a row.
     pub(crate) fn encode(self) -> i64 {
         -((self.term << SECONDS_BITS).cast_signed() | self.seconds)
     }
 
-    /// Reads the number of a command or a row; `None` if it is a plain remaining TTL.
+    /// Decodes a checkpoint from a remaining TTL; `None` if the number is a plain TTL.
     pub(crate) fn decode(remaining: i64) -> Option<Checkpoint> {
         let bits = remaining.checked_neg().filter(|bits| *bits > 0)?;
         let seconds = bits & ((1 << SECONDS_BITS) - 1);
@@ -63,11 +63,11 @@ impl Checkpoint {
     }
 }
 
-/// All leases.
+/// All leases, with the keys attached to each.
 #[derive(Default)]
 pub(super) struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
-    /// The memory of the keys of all leases.
+    /// The estimated memory of the attached keys of all leases, in bytes.
     attached_bytes: usize,
 }
 
@@ -89,7 +89,7 @@ impl Lease {
 }
 
 impl Leases {
-    /// Takes a row.
+    /// Loads a lease from its stored row.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
         let (Some(id), Some((ttl, remaining))) = (number(key), pair(row)) else {
             return Err(Damaged(format!("bad row of a lease: {key:?}")));
@@ -98,38 +98,38 @@ impl Leases {
         Ok(())
     }
 
-    /// Whether there is such a lease.
+    /// Returns whether the lease exists.
     pub(super) fn exists(&self, id: LeaseId) -> bool {
         self.by_id.contains_key(&id)
     }
 
-    /// How many there are.
+    /// Returns the number of leases.
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Estimates their memory, in bytes.
+    /// Estimates the memory of all leases and their attached keys, in bytes.
     pub(super) fn memory(&self) -> usize {
         LEASE_BYTES * self.len() + self.attached_bytes
     }
 
-    /// Id, TTL, remaining TTL as recorded.
+    /// Returns each lease's ID, granted TTL, and last recorded remaining TTL.
     pub(super) fn all(&self) -> Vec<(LeaseId, i64, i64)> {
         self.by_id.iter().map(|(id, lease)| (*id, lease.ttl, lease.remaining)).collect()
     }
 
-    /// The keys of a lease, if there is one.
+    /// Returns the keys attached to a lease; `None` if the lease does not exist.
     pub(super) fn keys(&self, id: LeaseId) -> Option<&BTreeSet<Bytes>> {
         self.by_id.get(&id).map(|lease| &lease.keys)
     }
 
-    /// How many keys a lease has, and their bytes.
+    /// Returns the number of keys attached to a lease, and their total length in bytes.
     pub(super) fn size(&self, id: LeaseId) -> (usize, usize) {
         self.by_id.get(&id).map_or((0, 0), |lease| (lease.keys.len(), lease.key_bytes))
     }
 
-    /// Adds the next keys of a lease to those that were read before, at most so many. Returns
-    /// the TTL of the lease, if there is one.
+    /// Appends up to `max` of a lease's keys to `keys`, continuing after the last key in `keys`.
+    /// Returns the lease's TTL, or `None` if the lease does not exist.
     pub(super) fn read_on(&self, id: LeaseId, keys: &mut Vec<Bytes>, max: usize) -> Option<i64> {
         let lease = self.by_id.get(&id)?;
         let from = keys.last().cloned().map_or(Bound::Unbounded, Bound::Excluded);
@@ -137,15 +137,14 @@ impl Leases {
         Some(lease.ttl)
     }
 
-    /// A new lease.
+    /// Creates a lease, and writes its row.
     pub(super) fn grant(
         &mut self,
         request: LeaseGrantRequest,
         batch: &mut Batch,
     ) -> Result<LeaseId, Rejection> {
         let id = LeaseId(request.id);
-        // The proposing member has chosen an id and raised a TTL that was too
-        // short.
+        // The proposing member has already chosen an ID, and raised a TTL that was too short.
         if id.0 == 0 || request.ttl < 1 {
             return Err(Rejection::Malformed);
         }
@@ -161,7 +160,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// Records what is left of a lease; `None` if there is no such lease.
+    /// Records a lease's remaining TTL, and returns the recorded value; `None` if the lease does
+    /// not exist.
     pub(super) fn checkpoint(
         &mut self,
         checkpoint: &LeaseCheckpoint,
@@ -177,14 +177,14 @@ impl Leases {
         Some(lease.remaining)
     }
 
-    /// Ends a lease, whose keys are gone by now.
+    /// Removes a lease and its row. Its keys must have been deleted already.
     pub(super) fn end(&mut self, id: LeaseId, batch: &mut Batch) {
         let lease = self.by_id.remove(&id);
         assert!(lease.is_none_or(|lease| lease.keys.is_empty()), "its keys went before it");
         batch.delete(LEASES, &id.0.to_be_bytes());
     }
 
-    /// A key goes from one lease to another, either of which may be none.
+    /// Moves a key from lease `from` to lease `to`. An ID of 0 means no lease.
     pub(super) fn attach(&mut self, key: &[u8], from: i64, to: i64) {
         if from == to {
             return;

@@ -1,8 +1,7 @@
-//! The members of the cluster, and the version that it agreed on.
+//! [`Members`]: the cluster's member list, and the cluster version.
 //!
-//! What a change of members is refused for depends on nothing but the members:
-//! whether enough of them are up to carry it through is judged by the member
-//! that is asked, before it proposes.
+//! Whether the store rejects a membership change depends only on the member list. The member that
+//! receives the request checks, before it proposes, that enough members are up to keep the quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,35 +16,35 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::log::{ClusterVersion, Downgrade, MemberAdd, MemberAttributes, MemberUpdate};
 
-/// How a cluster begins: the same on every member that founds it.
+/// The initial state of a new cluster, which must be equal on all its initial members.
 #[derive(Clone, Debug)]
 pub struct Genesis {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// All who have a vote from the beginning.
+    /// The initial voters.
     pub members: Vec<Member>,
-    /// Where the log begins.
+    /// The raft index at which the log begins.
     pub index: LogIndex,
-    /// The term of that place.
+    /// The raft term at which the log begins.
     pub term: Term,
 }
 
-/// All members, and the version that they agreed on.
+/// The cluster's member list, with the cluster version and the storage format.
 #[derive(Clone)]
 pub struct Members {
     by_id: BTreeMap<MemberId, Member>,
-    /// Those who were members once; their ids never come back.
+    /// The IDs of removed members, which are never reused.
     removed: BTreeSet<MemberId>,
     version: Option<String>,
-    /// The newest format of entries and rows.
+    /// The cluster's storage format: the newest format that its entries and rows may have.
     format: u32,
     downgrade: Option<String>,
     /// Whether stock etcd may be a member.
     pub(super) is_compatible: bool,
-    /// Learners that older releases of etcd list as voters (`stock/votes.rs`). They are in no row,
-    /// and decide no outcome.
+    /// Learners that older releases of etcd list as voters (`stock/votes.rs`). The set is in memory
+    /// only, and affects no command's outcome.
     mislisted: BTreeSet<MemberId>,
-    /// The URLs of each member's last update that named no learner; in no row either.
+    /// The peer URLs from each member's last update without the learner flag. In memory only.
     requested_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
@@ -64,11 +63,11 @@ impl Default for Members {
     }
 }
 
-/// The end of the key of a member that was removed.
+/// The last byte of the row key of a removed member.
 const REMOVED: u8 = b'r';
 
 impl Members {
-    /// Takes a row.
+    /// Loads a member, or the ID of a removed member, from its stored row.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
         let damaged = || Damaged(format!("bad row of a member: {key:?}"));
         let (id, rest) = key.split_first_chunk().ok_or_else(damaged)?;
@@ -96,62 +95,62 @@ impl Members {
         self.removed.insert(id);
     }
 
-    /// Takes the row of the version.
+    /// Loads the cluster version from its stored row.
     pub(super) fn load_version(&mut self, row: &[u8]) {
         self.version = Some(String::from_utf8_lossy(row).into_owned());
     }
 
-    /// Takes the row of the format.
+    /// Sets the storage format that was read from the store.
     pub(super) fn load_format(&mut self, format: u32) {
         self.format = format;
     }
 
-    /// Takes the row of the version to come.
+    /// Loads the target version of a downgrade from its stored row.
     pub(super) fn load_downgrade(&mut self, row: &[u8]) {
         self.downgrade = Some(String::from_utf8_lossy(row).into_owned());
     }
 
-    /// All, by id.
+    /// Returns all members, sorted by ID.
     pub(super) fn all(&self) -> impl Iterator<Item = &Member> {
         self.by_id.values()
     }
 
-    /// Those who were members once, by id.
+    /// Returns the IDs of the removed members, in ascending order.
     pub(super) fn removed(&self) -> impl Iterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
-    /// Whether this one was.
+    /// Returns whether `member` was removed from the cluster.
     pub(super) fn was_removed(&self, member: MemberId) -> bool {
         self.removed.contains(&member)
     }
 
-    /// The version, once decided.
+    /// Returns the cluster version; `None` until it is decided.
     pub(super) fn version(&self) -> Option<&String> {
         self.version.as_ref()
     }
 
-    /// The newest format that all members know.
+    /// Returns the cluster's storage format, the newest that all members support.
     pub(super) fn format(&self) -> u32 {
         self.format
     }
 
-    /// The version to which all will be put back.
+    /// Returns the target version of a downgrade, if one is enabled.
     pub(super) fn downgrade(&self) -> Option<&String> {
         self.downgrade.as_ref()
     }
 
-    /// Whether any of them only listens.
+    /// Returns whether any member is a learner.
     pub(super) fn has_learner(&self) -> bool {
         self.all().any(|member| member.is_learner)
     }
 
-    /// Who has a vote, and who only listens.
+    /// Returns the IDs of the voters and of the learners.
     pub(super) fn membership(&self) -> Membership {
         membership(self.all())
     }
 
-    /// Adds, removes, promotes, or moves a member.
+    /// Adds, removes or promotes a member, or updates its peer URLs.
     pub(super) fn change(&mut self, request: Request, batch: &mut Batch) -> Result<(), Rejection> {
         match request {
             Request::MemberAdd(add) => self.add(add, batch),
@@ -217,7 +216,7 @@ impl Members {
         Ok(())
     }
 
-    /// Notes the role that an update in etcd's form names.
+    /// Records the learner flag of a member update that was logged in etcd's format.
     pub(super) fn note_update(&mut self, id: MemberId, is_learner: bool) {
         if is_learner {
             self.mislisted.remove(&id);
@@ -229,17 +228,17 @@ impl Members {
         }
     }
 
-    /// Returns the URLs of a member's last update that named no learner.
+    /// Returns the peer URLs from a member's last update without the learner flag.
     pub(super) fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
         self.requested_urls.get(&id).cloned()
     }
 
-    /// Returns the members whose last update as learners has named them voters.
+    /// Returns the members that were learners when their last update listed them as voters.
     pub(super) fn mislisted(&self) -> impl Iterator<Item = MemberId> {
         self.mislisted.iter().copied()
     }
 
-    /// No two members have a URL in common; a member may keep its own.
+    /// Fails if a member other than `owner` has one of the peer URLs.
     fn are_free(&self, urls: &[String], owner: MemberId) -> Result<(), Rejection> {
         let mut others = self.all().filter(|member| member.id != owner.0);
         if others.any(|other| other.peer_ur_ls.iter().any(|url| urls.contains(url))) {
@@ -262,8 +261,8 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the version of the cluster. A decision that names a format, which none of etcd does,
-    /// finishes a migration.
+    /// Sets the cluster version, and may raise the storage format. A request that names a format,
+    /// which etcd's requests never do, finishes a migration.
     pub(super) fn decide(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META, meta::VERSION, version.as_bytes());
@@ -276,7 +275,7 @@ impl Members {
             batch.delete(META, meta::COMPATIBLE);
             self.is_compatible = false;
         }
-        // It never falls: entries and rows of that format may exist.
+        // The format never falls: entries and rows of the current format may exist.
         if format > self.format {
             batch.put(META, meta::FORMAT, &format.to_be_bytes());
             batch.put(META, meta::WRITER, writer.as_bytes());
@@ -284,7 +283,7 @@ impl Members {
         }
     }
 
-    /// What all will be put back to, or that they will not.
+    /// Sets the target version of a downgrade. An empty target cancels the downgrade.
     pub(super) fn put_back(&mut self, downgrade: Downgrade, batch: &mut Batch) {
         self.downgrade = Some(downgrade.target).filter(|target| !target.is_empty());
         match &self.downgrade {
@@ -294,7 +293,7 @@ impl Members {
     }
 }
 
-/// Which of these members have a vote, and which only listen.
+/// Splits the IDs of `members` into voters and learners.
 pub(super) fn membership<'a>(members: impl Iterator<Item = &'a Member>) -> Membership {
     let (learners, voters): (Vec<_>, Vec<_>) = members.partition(|one| one.is_learner);
     let ids = |members: Vec<&Member>| members.iter().map(|one| MemberId(one.id)).collect();
@@ -320,14 +319,14 @@ mod tests {
     use crate::store::ENGINE;
     use kat_proto::kat::log::{MemberPromote, MemberRemove};
 
-    /// Members on an engine, as a store keeps them.
+    /// A member list with the engine that holds its rows, as in a store.
     struct World {
         members: Members,
         engine: Memory,
     }
 
     impl World {
-        /// Member 1 with a vote, at `http://a:1`.
+        /// Returns a cluster whose only member is voter 1, at `http://a:1`.
         fn new() -> World {
             let mut world = World { members: Members::default(), engine: Memory::new(ENGINE) };
             assert_eq!(world.add(1, "http://a:1", false), Ok(()));
@@ -361,7 +360,7 @@ mod tests {
             self.change(Request::MemberUpdate(MemberUpdate { member, peer_urls }))
         }
 
-        /// What a member finds that starts on the rows.
+        /// Loads the member list from the engine's rows, as a restart does.
         fn read_back(&self) -> Members {
             let mut found = Members::default();
             self.engine.scan(MEMBERS, &[], None, &mut |key, row| {

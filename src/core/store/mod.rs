@@ -22,9 +22,9 @@
 //!
 //! - One entry is one batch, which includes the applied index: after a crash the store is
 //!   exactly at some entry.
-//! - A reader sees whole entries. Its revision is pinned, so a long read runs in slices and
-//!   blocks neither readers nor the writer. A client that reads a list slowly does not delay a
-//!   purge either.
+//! - A reader sees whole entries. Its revision is pinned, so a long read runs in slices and blocks
+//!   neither readers nor the writer. A client that receives a large range response slowly does not
+//!   delay a purge either.
 //! - A rejected command changes nothing, and all members reject it alike. No command that can be
 //!   decoded makes `apply` panic; a missing row does.
 //! - A store starts empty ([`Store::found`]) or from a snapshot ([`Store::import`]). Snapshot

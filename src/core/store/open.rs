@@ -1,8 +1,7 @@
 //! Creates a store, and opens one from its rows.
 //!
-//! The index is rebuilt by one scan over all rows. After a crash the rows are
-//! exactly as some entry left them, so nothing is ever repaired here: what makes
-//! no sense is refused.
+//! The index is rebuilt by one scan over all rows. After a crash the rows are exactly as some entry
+//! left them, so nothing is ever repaired here: a store with an invalid row is refused.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -26,23 +25,23 @@ use crate::budget;
 use crate::engine::{Batch, Engine, Family};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
-/// The revision of a keyspace in which nothing has happened.
+/// The revision of a new keyspace, before any write.
 pub(super) const FIRST_REVISION: i64 = 1;
-/// The compact revision of a store that was never compacted, as etcd counts.
+/// The compact revision of a store that was never compacted, as in etcd.
 pub(super) const NEVER: i64 = -1;
-/// etcd's default, when the operator says nothing.
+/// etcd's default quota, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
 
-/// etcd's file grows by these.
+/// The page size of etcd's database file, to which sizes are rounded up.
 const PAGE_BYTES: i64 = 4096;
-/// What etcd's file takes with nothing in it.
+/// The size of an empty etcd database file.
 const EMPTY_BYTES: i64 = 5 * PAGE_BYTES;
-/// What a lease takes.
+/// The bytes that each lease counts against the quota.
 const LEASE_BYTES: i64 = 64;
 
 impl State {
-    /// Bytes in use, in whole pages: the same on all members once they have
-    /// purged the same.
+    /// Returns the logical bytes in use, rounded up to whole pages. The size is equal on all
+    /// members that have purged the same rows.
     pub(super) fn in_use(&self) -> i64 {
         let rows = signed(self.keyspace.bytes() as u64);
         let leases = signed(self.leases.len() as u64) * LEASE_BYTES;
@@ -57,14 +56,15 @@ impl Store {
         engine.get(META, meta::FORMAT).is_some()
     }
 
-    /// The version of kat that began the format of a store, if it is too new for this one.
+    /// Returns the kat version that introduced the store's format, if this build cannot read that
+    /// format.
     pub fn newer_writer(engine: &dyn Engine) -> Option<String> {
         let format = engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))?;
         let writer = engine.get(META, meta::WRITER).unwrap_or_default();
         (format > FORMAT).then(|| String::from_utf8_lossy(&writer).into_owned())
     }
 
-    /// Returns the last entry that a store holds, and checks nothing else.
+    /// Reads the applied index from the engine of a store, without opening or checking the store.
     pub(crate) fn applied_in(engine: &dyn Engine) -> Option<LogIndex> {
         let (applied, _) = pair(&engine.get(META, meta::APPLIED)?)?;
         Some(LogIndex(applied.cast_unsigned()))
@@ -82,12 +82,12 @@ impl Store {
     /// Opens a store, and reads its index into memory.
     ///
     /// # Errors
-    /// Rows that are missing or make no sense.
+    /// A row is missing or invalid.
     pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, Damaged> {
         Store::open_with(engine, options, |worker| worker())
     }
 
-    /// Does the same as [`Store::open`], and lets the caller's threads build the index.
+    /// Opens a store like [`Store::open`], and builds the index on the threads of `workers`.
     pub(crate) fn open_with(
         engine: Arc<dyn Engine>,
         options: &Options,
@@ -96,7 +96,8 @@ impl Store {
         Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
     }
 
-    /// Reads and checks all rows of a store, of split ones the stubs. The engine may be read-only.
+    /// Reads and checks all rows of a store; of a split row, only the stub. The engine may be
+    /// read-only.
     pub(crate) fn inspect(
         engine: &dyn Engine,
         options: &Options,
@@ -133,9 +134,9 @@ impl Store {
     }
 }
 
-/// A store in memory that has no engine yet.
+/// The loaded and checked in-memory state of a store, not yet attached to an engine.
 pub(crate) struct Inspected {
-    /// The last applied entry.
+    /// The index and term of the last applied entry.
     pub(crate) position: (LogIndex, Term),
     state: State,
     quota: i64,
@@ -143,10 +144,10 @@ pub(crate) struct Inspected {
 }
 
 impl Inspected {
-    /// Checks the split rows too, unless they have more than so many bytes.
+    /// Verifies the values of the split rows, unless they total more than `bytes_max`.
     pub(crate) fn check_values(&self, engine: &dyn Engine, bytes_max: u64) -> Result<(), Damaged> {
         if bytes_max == u64::MAX {
-            // A rewrite also fails at damage among the deleted values, which no stub leads to.
+            // Scan deleted values too: no stub leads there, but their damage fails a rewrite.
             engine.scan_long(VALUES, &[], None, &mut |_, _| ControlFlow::Continue(()));
         }
         if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {
@@ -155,13 +156,13 @@ impl Inspected {
         WholeRows::Live(engine).try_scan((&[], None), None, &mut |_, _| ControlFlow::Continue(()))
     }
 
-    /// Gives it an engine with the rows that were inspected.
+    /// Creates the store. `engine` must hold the rows that were inspected.
     pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
         Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)
     }
 }
 
-/// Writes another id of the cluster into a store that is not open.
+/// Changes the cluster ID of a store that is not open, durably.
 pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) {
     let mut batch = Batch::default();
     batch.put(META, meta::CLUSTER, &cluster.0.to_be_bytes());
@@ -169,7 +170,7 @@ pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) {
     engine.flush();
 }
 
-/// Writes the rows without which there is no store.
+/// Writes the rows that every store needs: format, cluster ID, applied index, revision and members.
 pub(super) fn begin(genesis: &Genesis, revision: i64, batch: &mut Batch) {
     batch.put(META, meta::FORMAT, &FIRST_FORMAT.to_be_bytes());
     batch.put(META, meta::CLUSTER, &genesis.cluster.0.to_be_bytes());
@@ -181,7 +182,7 @@ pub(super) fn begin(genesis: &Genesis, revision: i64, batch: &mut Batch) {
     }
 }
 
-/// The rows of an engine.
+/// A loader of the metadata, alarm, auth and member rows in an engine.
 struct Rows<'a>(&'a dyn Engine);
 
 impl Rows<'_> {
@@ -209,7 +210,7 @@ impl Rows<'_> {
         self.optional(name, read)?.ok_or_else(gone)
     }
 
-    /// Visits a family up to the first row that makes no sense.
+    /// Visits the rows of a column family, and stops at the first error.
     fn each(
         &self,
         family: Family,

@@ -12,35 +12,35 @@ use super::events::Changes;
 use super::rejection::Rejection;
 use kat_proto::ids::{LeaseId, MemberId, ProposalId};
 
-/// Hashes of compactions that are kept, as etcd keeps them.
+/// The number of compaction hashes that are kept, as in etcd.
 const KEPT_MAX: usize = 10;
 
 /// The outcome of one command.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The proposal that it answers.
+    /// The ID of the proposal that carried the command.
     pub id: ProposalId,
-    /// What was asked for, by etcd's name.
+    /// etcd's name for the request's type, such as `Put`, for metrics and logs.
     pub operation: &'static str,
-    /// What came of it.
+    /// The response, or the reason why the command was rejected.
     pub outcome: Result<Reply, Rejection>,
 }
 
-/// What an entry did to leases, for the lessor, which keeps their clocks.
+/// A change that an entry made to a lease. The lessor uses it to track lease deadlines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// A new lease of so many seconds.
+    /// A lease was granted. The second field is its TTL, in seconds.
     Granted(LeaseId, i64),
-    /// It is gone, and its keys with it.
+    /// A lease was revoked or has expired, and its keys were deleted.
     Ended(LeaseId),
-    /// Its remaining seconds were recorded.
+    /// A lease's remaining TTL was recorded: in seconds, or, if negative, as an encoded checkpoint.
     Checkpointed(LeaseId, i64),
 }
 
-/// What an entry did.
+/// The results and effects of one applied entry.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
-    /// One per command, in order.
+    /// The outcome of each command, in the order of the entry.
     pub answers: Vec<Answer>,
     /// Changes of keys, for the watchers, ascending.
     pub changes: Vec<Changes>,
@@ -48,24 +48,24 @@ pub struct Applied {
     pub leases: Vec<LeaseChange>,
     /// Changes of the tokens of users.
     pub tokens: Vec<TokenChange>,
-    /// Users whose watchers must be checked again.
+    /// The users who may have lost read access, and whose watchers must be checked again.
     pub reduced: Vec<Reduced>,
-    /// Whether there is something to purge: a compaction took effect.
+    /// Whether a compaction took effect, so that there are rows to purge.
     pub compacted: bool,
     /// Whether alarms changed.
     pub alarms: bool,
-    /// The members from this entry on, if they may have changed.
+    /// The voters and learners after the entry, if the entry may have changed them.
     pub membership: Option<Membership>,
 }
 
-/// What an entry did to tokens.
+/// A change that an entry made to the valid auth tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
-    /// A user got this token.
+    /// A login has issued a token to a user.
     Assigned {
-        /// The token.
+        /// The new auth token.
         token: String,
-        /// The user.
+        /// The name of the user who logged in.
         user: String,
         /// The hash of the password with which the user logged in.
         password: Bytes,
@@ -76,12 +76,12 @@ pub enum TokenChange {
     Cleared,
 }
 
-/// Whose right to read keys an entry may have reduced.
+/// The users whose read access an entry may have reduced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reduced {
-    /// One user's.
+    /// The named user may have lost read access.
     Of(String),
-    /// Any user's, and that of clients that have not logged in.
+    /// Any user may have lost read access, and so may clients that have not logged in.
     OfAll,
 }
 
@@ -99,32 +99,32 @@ pub struct Membership {
 #[error("store: {0}")]
 pub struct Damaged(pub String);
 
-/// Why no store can be made of a snapshot.
+/// The reason why a snapshot cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The file is damaged, or no snapshot.
+    /// The file is damaged, or is not a snapshot.
     #[error(transparent)]
     Damaged(#[from] Damaged),
-    /// A newer version of kat wrote it; this is its number.
+    /// A newer version of kat wrote the snapshot. The field is that version.
     #[error("kat {0} wrote the snapshot")]
     Newer(String),
 }
 
-/// The answer to HashKV.
+/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hashed {
     /// CRC-32C as etcd computes it.
     pub hash: u32,
-    /// The compact revision that it was computed with; -1 if never compacted.
+    /// The compact revision when the hash was computed; -1 if the store was never compacted.
     pub compact_revision: i64,
     /// The revision that was hashed.
     pub revision: i64,
 }
 
-/// A lease without its clock.
+/// A lease's granted TTL and attached keys, without its deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseView {
-    /// Seconds as granted.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
     /// The keys attached, in order.
     pub keys: Vec<Bytes>,
@@ -133,31 +133,31 @@ pub struct LeaseView {
 /// The sizes in etcd's Status; `total` and `in_use` are never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Allocated: the logical size at its highest since the last defragmentation.
+    /// The allocated size: the highest logical size since the last defragmentation, in bytes.
     pub total: i64,
-    /// In use: rows alive or in history, and a fixed part.
+    /// The logical size in use, in bytes: live rows, history, and a fixed overhead.
     pub in_use: i64,
-    /// The quota; 0 or less means that there is none.
+    /// The quota, in bytes; 0 or less means that there is none.
     pub quota: i64,
 }
 
 /// A compaction whose rows have been removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Purged {
-    /// Its revision.
+    /// The compact revision.
     pub revision: i64,
-    /// The rows that are gone.
+    /// The number of rows that the purge deleted.
     pub rows: u64,
-    /// The hash of what is left up to that revision.
+    /// The HashKV at the compact revision.
     pub hash: u32,
 }
 
-/// The hashes that compactions made, by revision; the oldest goes first.
+/// The HashKV results of the most recent compactions. The oldest result is evicted first.
 #[derive(Default)]
 pub(super) struct Kept(VecDeque<Hashed>);
 
 impl Kept {
-    /// Keeps one.
+    /// Adds a compaction's hash, and evicts the oldest hash if there are too many.
     pub(super) fn push(&mut self, hashed: Hashed) {
         self.0.push_back(hashed);
         if self.0.len() > KEPT_MAX {
@@ -165,12 +165,12 @@ impl Kept {
         }
     }
 
-    /// All of them, the oldest first.
+    /// Returns all kept hashes, the oldest first.
     pub(super) fn all(&self) -> Vec<Hashed> {
         self.0.iter().copied().collect()
     }
 
-    /// The hash of a revision, if it is here.
+    /// Returns the hash of the compaction at `revision`, if it is still kept.
     pub(super) fn get(&self, revision: i64) -> Option<Hashed> {
         self.0.iter().find(|hashed| hashed.revision == revision).copied()
     }

@@ -1,8 +1,7 @@
-//! The rights of users on ranges of keys.
+//! The permissions of users on ranges of keys.
 //!
-//! A user may what its roles may, all of them taken together: ranges of several
-//! roles that overlap or touch count as one. A user with the role `root` may do
-//! everything (`gate.rs`).
+//! A user has the union of its roles' permissions: ranges of several roles that overlap or touch
+//! count as one range. A user with the role `root` may do everything (`gate.rs`).
 
 use std::collections::BTreeSet;
 
@@ -12,17 +11,17 @@ use super::key_range::KeyRange;
 use kat_proto::authpb::Permission;
 use kat_proto::authpb::permission::Type;
 
-/// What a caller wants to do with a key.
+/// The kind of access to a key that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// To see it.
+    /// Read access.
     Read,
-    /// To change it.
+    /// Write access: a put or a deletion.
     Write,
 }
 
-/// Whether a permission has a key, and an end after it. etcd stores others up to 3.5.7, and they
-/// allow nothing in any release.
+/// Returns whether a permission has a non-empty key and a non-empty range. etcd up to 3.5.7 stores
+/// invalid permissions, which allow nothing in any release.
 pub(super) fn is_valid(permission: &Permission) -> bool {
     !permission.key.is_empty() && !KeyRange::new(&permission.key, &permission.range_end).is_empty()
 }
@@ -37,17 +36,17 @@ pub(super) fn grants(permission: &Permission, access: Access) -> bool {
     )
 }
 
-/// What a user may do.
+/// The key ranges that a user may read and write, merged from all its roles.
 #[derive(Default)]
 pub(super) struct Rights {
     read: Cover,
     write: Cover,
-    /// The same with the permissions whose key is empty, if the user has any.
+    /// The ranges including the permissions whose key is empty, if the user has any.
     with_empty_keys: Option<Box<Rights>>,
 }
 
 impl Rights {
-    /// All permissions together.
+    /// Merges permissions into one set of readable ranges and one set of writable ranges.
     pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Rights {
         let all: Vec<_> = permissions.collect();
         let valid: Vec<_> = all.iter().copied().filter(|permission| is_valid(permission)).collect();
@@ -64,12 +63,13 @@ impl Rights {
         Rights { read: cover(Access::Read), write: cover(Access::Write), with_empty_keys: None }
     }
 
-    /// The permissions in release 0.2.0, if they differ: it takes an empty key for the first.
+    /// Returns the user's ranges as kat 0.2.0 computes them, if they differ. That release treats an
+    /// empty key as the smallest key.
     pub(super) fn with_empty_keys(&self) -> Option<&Rights> {
         self.with_empty_keys.as_deref()
     }
 
-    /// The keys that may be read, or written.
+    /// Returns the keys to which the user has `access`.
     pub(super) fn of_access(&self, access: Access) -> &Cover {
         match access {
             Access::Read => &self.read,
@@ -78,7 +78,7 @@ impl Rights {
     }
 }
 
-/// Keys, as ranges in order of which no two overlap or touch.
+/// A set of keys, as sorted ranges of which no two overlap or touch.
 #[derive(Default)]
 pub(super) struct Cover(Vec<KeyRange>);
 
@@ -104,13 +104,13 @@ impl Cover {
         Cover(merged)
     }
 
-    /// The range in here that a key is in.
+    /// Returns the range that contains `key`, if any.
     fn find(&self, key: &Bytes) -> Option<&KeyRange> {
         let behind = self.0.partition_point(|held| held.from <= *key);
         self.0[..behind].last().filter(|held| held.holds(key))
     }
 
-    /// Whether all keys of a range are in here.
+    /// Returns whether the set contains every key of `range`.
     pub(super) fn holds(&self, range: &KeyRange) -> bool {
         let Some(held) = self.find(&range.from) else { return false };
         match (&held.to, &range.to) {
@@ -120,8 +120,7 @@ impl Cover {
         }
     }
 
-    /// Whether all of these keys are in here. It takes one step for each range, and
-    /// not for each key.
+    /// Returns whether the set contains all `keys`. Takes one step per range, not per key.
     pub(super) fn holds_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {

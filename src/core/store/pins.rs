@@ -1,42 +1,42 @@
 //! [`Pins`]: the revisions that readers use, which a purge must respect.
 //!
-//! A view lasts for one step of the server's own work, and a purge waits for
-//! it. A list lasts for as long as its client takes to receive it, which may be
-//! forever, so a purge does not wait: it keeps the rows that the list has yet
-//! to send, and removes all others. What a list costs is thus at most one row
-//! for each key that was alive at its revision, however much is written since.
+//! There are two kinds of reader. A *view* lasts for one step of the server's own work, and a purge
+//! waits for it. A *list* is a range response that is read while it is sent. It lasts as long as
+//! its client takes to receive it, which may be forever, so a purge does not wait: the purge keeps
+//! the rows that the list has yet to send, and deletes all others. A list therefore costs at most
+//! one row for each key that was alive at its revision, however much is written since.
 
 use std::collections::BTreeMap;
 
-/// Revisions of lists that a purge keeps rows for. Beyond, the oldest lists
-/// lose the rest of their answers.
+/// The most revisions for which a purge keeps the rows of unfinished range responses. Beyond this
+/// limit, the responses at the oldest revisions fail.
 const LIST_REVISIONS_MAX: usize = 16;
 
-/// The revisions in use.
+/// The revisions that reads in progress have pinned against a purge.
 #[derive(Default)]
 pub(super) struct Pins {
-    /// How many views there are of a revision.
+    /// The number of views at each revision.
     views: BTreeMap<i64, usize>,
     lists: BTreeMap<i64, Lists>,
 }
 
-/// The lists of one revision.
+/// The unfinished range responses (lists) at one revision.
 #[derive(Default)]
 struct Lists {
     count: usize,
-    /// How many of them read rows at this moment.
+    /// The number of lists that are reading rows at this moment.
     reading: usize,
-    /// Whether none of them has read since the last purge began.
+    /// Whether no list at this revision has read since the last purge began.
     is_idle: bool,
 }
 
 impl Pins {
-    /// Adds a view.
+    /// Pins revision `at` for a view. A purge beyond that revision waits until the view is removed.
     pub(super) fn add_view(&mut self, at: i64) {
         *self.views.entry(at).or_default() += 1;
     }
 
-    /// Removes a view.
+    /// Releases a view's pin of revision `at`.
     pub(super) fn remove_view(&mut self, at: i64) {
         let count = self.views.get_mut(&at).expect("it was added");
         *count -= 1;
@@ -45,7 +45,7 @@ impl Pins {
         }
     }
 
-    /// Adds a list, while a view of its revision still exists.
+    /// Pins revision `at` for a range response that is being sent. A view of `at` must still exist.
     pub(super) fn add_list(&mut self, at: i64) {
         assert!(self.views.contains_key(&at), "the rows of a list exist when it begins");
         let lists = self.lists.entry(at).or_default();
@@ -53,7 +53,8 @@ impl Pins {
         lists.is_idle = false;
     }
 
-    /// Removes a list, which may have lost its rows.
+    /// Releases a range response's pin of revision `at`, unless a purge has already dropped the
+    /// pin.
     pub(super) fn remove_list(&mut self, at: i64) {
         let Some(lists) = self.lists.get_mut(&at) else { return };
         lists.count -= 1;
@@ -62,7 +63,7 @@ impl Pins {
         }
     }
 
-    /// A list begins to read; false if its rows are gone.
+    /// Marks a range response at revision `at` as reading. Returns false if its rows were purged.
     pub(super) fn begin_read(&mut self, at: i64) -> bool {
         let Some(lists) = self.lists.get_mut(&at) else { return false };
         lists.reading += 1;
@@ -70,18 +71,18 @@ impl Pins {
         true
     }
 
-    /// A list has read: until then it keeps its rows.
+    /// Ends a read that `begin_read` began. Between the two calls, no purge drops the pin.
     pub(super) fn end_read(&mut self, at: i64) {
         self.lists.get_mut(&at).expect("a list that reads keeps its rows").reading -= 1;
     }
 
-    /// Begins a purge up to a compact revision: the revisions below it whose rows
-    /// must stay, ascending; `None` while there are views below it.
+    /// Begins a purge up to the compact revision `to`. Returns the older revisions whose rows must
+    /// stay, in ascending order, or `None` while a view pins an older revision.
     ///
-    /// - Readers that come later use the compact revision or newer ones, so that
-    ///   this holds for the whole purge.
-    /// - If space is short, lists lose their rows that have not read since the
-    ///   purge before this one.
+    /// - Later readers use the compact revision or a newer one, so the result holds for the whole
+    ///   purge.
+    /// - If space is short, range responses that have not read since the previous purge lose their
+    ///   rows.
     pub(super) fn begin_purge(&mut self, to: i64, is_space_short: bool) -> Option<Vec<i64>> {
         if self.views.range(..to).next().is_some() {
             return None;

@@ -1,4 +1,4 @@
-//! Reading the store from any thread, while it is written.
+//! [`Reader`]: reads the store from any thread, while the applier writes it.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -29,40 +29,41 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId, Revision};
 use kat_proto::mvccpb::KeyValue;
 
-/// A shared view of the store; cheap to clone.
+/// A read-only handle to the store, for any thread. Cheap to clone.
 ///
-/// - It shows whole entries: what it calls applied is all there.
-/// - Leases, alarms and members may be those of the entry after.
+/// - It shows whole entries: all changes up to its applied index are visible.
+/// - Leases, alarms and members may already reflect the next entry.
 #[derive(Clone)]
 pub struct Reader {
     current: Arc<Current>,
-    /// Long reads ask it between slices whether to go on.
+    /// The callback that long reads call between slices, to learn whether to continue.
     pace: Option<Arc<Pace>>,
 }
 
 impl Reader {
-    /// A reader of a store.
+    /// Creates a reader of the store that `current` points to.
     pub(super) fn new(current: Arc<Current>) -> Reader {
         Reader { current, pace: None }
     }
 
-    /// The store as it is now: a snapshot may take its place at any time.
+    /// Returns the current store's shared state. A snapshot may replace the store at any time.
     pub(super) fn shared(&self) -> Guard<Arc<Shared>> {
         self.current.load()
     }
 
-    /// The same, whose ranges, txns and hashes ask in between whether to go on.
+    /// Returns a reader whose ranges, txns and hashes call `pace` between slices, and end early if
+    /// it returns false.
     #[must_use]
     pub fn paced(&self, pace: Arc<Pace>) -> Reader {
         Reader { current: Arc::clone(&self.current), pace: Some(pace) }
     }
 
-    /// The last entry that was applied.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.shared().state.read().published.applied
     }
 
-    /// A number that changes while a long entry is applied.
+    /// Returns the applier's progress counter, which advances even within one long entry.
     pub(crate) fn steps(&self) -> u64 {
         self.shared().steps.load(Ordering::Relaxed)
     }
@@ -77,12 +78,13 @@ impl Reader {
         self.shared().state.read().published.compacted
     }
 
-    /// How far the compaction has given space back; equal to the above when done.
+    /// Returns the revision of the last compaction whose purge has finished. It equals the compact
+    /// revision when no purge is pending.
     pub fn purged_revision(&self) -> i64 {
         self.shared().state.read().finished
     }
 
-    /// Range, except for what `api::check` refuses. Reads in slices.
+    /// Serves a Range request that `api::check` has validated. Reads in slices.
     ///
     /// # Errors
     /// A revision that is compacted, or in the future.
@@ -94,7 +96,7 @@ impl Reader {
         range::answer(view.source(), request, view.published.revision)
     }
 
-    /// The newest version of one key, which is what most requests are about.
+    /// Reads the newest version of one key: the fast path for the most common request.
     fn plain(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
         let shared = self.shared();
         let state = shared.state.read();
@@ -113,7 +115,7 @@ impl Reader {
         };
         let version = pick.version;
         let body = source.body(pick);
-        // It is asked for, so it is worth a place; but not worth waiting.
+        // Cache the row, but only if that needs no wait for the lock.
         if let Some(mut state) = shared.state.try_write() {
             state.keyspace.remember(&request.key, version, &body);
         }
@@ -124,20 +126,21 @@ impl Reader {
         self.pace.as_deref().unwrap_or(&|| true)
     }
 
-    /// What a request means by its revision.
+    /// Pins a request's revision for reading. A revision of 0 or less means the newest.
     pub(super) fn view(&self, revision: i64) -> Result<View, Rejection> {
         let mut view = self.shared().view(revision)?;
         view.pace.clone_from(&self.pace);
         Ok(view)
     }
 
-    /// Whether a range can be read while it is sent.
+    /// Returns whether a range asks for whole rows in key order, so it can be read while it is
+    /// sent.
     pub fn is_list(&self, request: &pb::RangeRequest) -> bool {
         range::is_list(request).unwrap_or(false)
     }
 
-    /// The same, measured and not read yet; `None` if a request asks for
-    /// anything but whole rows in their order.
+    /// Measures a range's response, and returns a reader that produces it while it is sent. Returns
+    /// `None` unless the request asks for whole rows in key order.
     ///
     /// # Errors
     /// A revision that is compacted, or in the future.
@@ -145,13 +148,14 @@ impl Reader {
         range::is_list(request)?.then(|| self.listing(request)).transpose()
     }
 
-    /// Whether a range is a list, with or without values.
+    /// Returns whether a range can be read while it is sent, including a range with `keys_only`.
     #[doc(hidden)]
     pub fn has_listing(&self, request: &pb::RangeRequest) -> bool {
         range::is_natural(request) && !request.count_only
     }
 
-    /// Measures such a list.
+    /// Measures the response to a range for which `has_listing` is true, and returns a reader that
+    /// produces the response while it is sent.
     ///
     /// # Errors
     /// A revision that is compacted, or in the future.
@@ -161,7 +165,7 @@ impl Reader {
         Ok(Cost::uncounted(|| RangeRows::new(&view, request)))
     }
 
-    /// The same in pieces; `bytes_target` is about what a piece should take.
+    /// Begins a RangeStream, whose response comes in chunks of about `bytes_target` bytes.
     ///
     /// # Errors
     /// A revision that is compacted, or in the future.
@@ -174,7 +178,7 @@ impl Reader {
         Ok(RangeStream::new(&view, request, bytes_target))
     }
 
-    /// A txn that only reads.
+    /// Serves a read-only txn, without going through the raft log.
     ///
     /// # Errors
     /// A range whose revision is compacted or in the future; a txn that writes, or
@@ -196,21 +200,21 @@ impl Reader {
         hash::hash_kv(&self.shared(), revision, self.pace())
     }
 
-    /// The HashKV that the last compactions have computed, the oldest first.
+    /// Returns the HashKV results of the most recent compactions, the oldest first.
     pub fn compaction_hashes(&self) -> Vec<Hashed> {
         self.shared().hashes.lock().all()
     }
 
-    /// A checksum over all rows that members must have alike.
+    /// Returns a checksum over all rows that must be equal on all members.
     pub fn hash(&self) -> u32 {
         hash::hash(&self.shared(), self.pace())
     }
 
-    /// The whole store as a database file of etcd's, at one entry; `begin` learns
-    /// the size of the file, and makes what takes its bytes.
+    /// Writes the whole store at one entry as an etcd database file. `begin` gets the file's size
+    /// in bytes, and returns the sink.
     ///
     /// # Errors
-    /// Those of what takes the bytes.
+    /// A write to the sink fails.
     pub fn snapshot<W: Write>(&self, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
         self.snapshot_with_revision(|bytes, _| begin(bytes))
     }
@@ -218,7 +222,7 @@ impl Reader {
     /// Writes a [`Reader::snapshot`], and also passes its revision to `begin`.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// A write to the sink fails.
     #[doc(hidden)]
     pub fn snapshot_with_revision<W: Write>(
         &self,
@@ -231,12 +235,12 @@ impl Reader {
     /// member. From storage format 5 on, large values stay compressed.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// A write to the sink fails.
     pub fn write_stream(&self, sink: &mut dyn Write) -> io::Result<()> {
         super::snapshot::stream::write(&self.shared(), sink)
     }
 
-    /// Bytes that the file system of the store has left.
+    /// Returns the free space of the store's file system, in bytes.
     pub fn free_bytes(&self) -> u64 {
         self.shared().engine.free_bytes()
     }
@@ -246,7 +250,8 @@ impl Reader {
         self.shared().state.read().leases.all()
     }
 
-    /// How many keys each of some leases has. The caller waits for the applier once for all.
+    /// Returns the number of keys attached to each lease in `ids`. Takes the state's lock only
+    /// once.
     pub fn count_lease_keys(&self, ids: &[LeaseId]) -> Vec<usize> {
         let shared = self.shared();
         let state = shared.state.read();
@@ -259,15 +264,16 @@ impl Reader {
         self.shared().state.read().leases.exists(id)
     }
 
-    /// One lease. Its keys are read in slices, so that writers need not wait for all of them:
-    /// what is attached or detached meanwhile may be in the list or not.
+    /// Returns a lease's TTL and keys; `None` if it does not exist. The keys are read in slices, so
+    /// that writers need not wait: a key that is attached or detached meanwhile may or may not
+    /// appear.
     pub fn lease(&self, id: LeaseId) -> Option<LeaseView> {
-        // Held, so that the store may be replaced meanwhile.
+        // Clone the `Arc`, so that the store can be replaced during the read.
         let shared = Arc::clone(&self.shared());
         let mut keys = Vec::new();
         loop {
             let before = keys.len();
-            // Before the lock is taken, because it may copy the whole list.
+            // Reserve before taking the lock, because growing may copy the whole vector.
             keys.reserve(SLICE_KEYS_MAX);
             let ttl = shared.state.read().leases.read_on(id, &mut keys, SLICE_KEYS_MAX)?;
             if keys.len() - before < SLICE_KEYS_MAX || !(self.pace())() {
@@ -276,12 +282,13 @@ impl Reader {
         }
     }
 
-    /// All members, by id.
+    /// Returns all members, sorted by ID.
     pub fn members(&self) -> Vec<pb::Member> {
         self.shared().state.read().members.all().cloned().collect()
     }
 
-    /// The first and the last key of the revisions without events, in the last entry with any.
+    /// Returns the smallest and largest key whose events were dropped to save memory, in the last
+    /// entry that dropped any. That happens when a lease with very many keys ends.
     pub(crate) fn eventless(&self) -> Option<(Bytes, Bytes)> {
         self.shared().eventless.lock().clone()
     }
@@ -290,7 +297,7 @@ impl Reader {
         self.shared().state.read().members.all().count() as u64
     }
 
-    /// The members that have a vote, by id.
+    /// Returns the IDs of the voters, in ascending order.
     pub fn voters(&self) -> Vec<MemberId> {
         let shared = self.shared();
         let state = shared.state.read();
@@ -321,22 +328,22 @@ impl Reader {
         self.shared().state.read().members.removed().collect()
     }
 
-    /// The version that all members will be put back to, if they will.
+    /// Returns the target version of a downgrade, if one is enabled.
     pub fn downgrade(&self) -> Option<String> {
         self.shared().state.read().members.downgrade().cloned()
     }
 
-    /// The version that the cluster speaks, once decided ("3.7.0").
+    /// Returns the cluster version, such as "3.7.0"; `None` until it is decided.
     pub fn cluster_version(&self) -> Option<String> {
         self.shared().state.read().members.version().cloned()
     }
 
-    /// The newest format of entries and rows that all members know.
+    /// Returns the cluster's storage format, the newest that all members support.
     pub fn format(&self) -> u32 {
         self.shared().state.read().members.format()
     }
 
-    /// The format in the rows, which lags [`Reader::format`] while an entry is applied.
+    /// Returns the storage format in the engine, which lags [`Reader::format`] during an apply.
     pub(crate) fn written_format(&self) -> Option<u32> {
         self.shared().written_format()
     }
@@ -346,12 +353,12 @@ impl Reader {
         self.shared().state.read().alarms.all()
     }
 
-    /// Whether accounts are enforced.
+    /// Returns whether authentication is enabled.
     pub fn is_auth_on(&self) -> bool {
         self.shared().is_auth_on.load(Ordering::Acquire)
     }
 
-    /// Counts the changes of accounts.
+    /// Returns the auth revision, which rises with each change of users, roles or permissions.
     pub fn auth_revision(&self) -> u64 {
         self.shared().state.read().accounts.revision()
     }
@@ -374,7 +381,7 @@ impl Reader {
         Ok(self.shared().state.read().accounts.user(user)?.roles.clone())
     }
 
-    /// What a role may.
+    /// Returns the permissions of a role.
     ///
     /// # Errors
     /// There is no such role.
@@ -382,21 +389,20 @@ impl Reader {
         Ok(self.shared().state.read().accounts.permissions(role)?)
     }
 
-    /// The hash of a user's password, and the auth revision at which it was it.
+    /// Returns a user's password hash, and the auth revision at which the hash was read.
     ///
     /// # Errors
-    /// Accounts are not enforced; no such user; a user without a password.
+    /// Authentication is off, the user does not exist, or the user has no password.
     pub fn password_of(&self, user: &str) -> Result<(Vec<u8>, u64), Rejection> {
         let shared = self.shared();
         let state = shared.state.read();
         Ok((state.accounts.password(user)?, state.accounts.revision()))
     }
 
-    /// Whether a change would be made now if a caller asked for it, as far as alarms
-    /// and rights decide.
+    /// Checks a write against the current alarms and the caller's permissions.
     ///
     /// # Errors
-    /// Those with which the change would be refused.
+    /// The rejection that the write would get if it were applied now.
     pub fn admits(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
         gate::admit(&self.shared().state.read(), caller, request)
     }
@@ -408,34 +414,34 @@ impl Reader {
         self.is_auth_on() && self.shared().state.read().accounts.has_empty_keys()
     }
 
-    /// What tells a user's password from any other that it had or will have; `None`
-    /// if there is no such user. Enforced or not.
+    /// Returns a user's salted password hash, by which a password change can be detected; `None` if
+    /// the user does not exist. Works even while authentication is off.
     pub fn password_mark(&self, user: &str) -> Option<Bytes> {
         let shared = self.shared();
         let state = shared.state.read();
         state.accounts.user(user).ok().map(|user| user.password.clone())
     }
 
-    /// Whether a caller may do what only `root` may.
+    /// Checks that the caller may do what only `root` may.
     ///
     /// # Errors
-    /// It may not, or it has to log in.
+    /// The caller lacks the role `root`, or has to log in.
     pub fn may_administer(&self, caller: &Caller) -> Result<(), Rejection> {
         Ok(self.shared().state.read().check(caller).administer()?)
     }
 
-    /// Whether a caller may read a range.
+    /// Checks that the caller may read a range.
     ///
     /// # Errors
-    /// It may not, or it has to log in again.
+    /// The caller lacks the permission, or has to log in again.
     pub fn may_read(&self, caller: &Caller, key: &Bytes, end: &Bytes) -> Result<(), Rejection> {
         Ok(self.shared().state.read().check(caller).range(Access::Read, key, end)?)
     }
 
-    /// Whether a caller may delete a range, and see what it held if it asks to.
+    /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
     ///
     /// # Errors
-    /// It may not, or it has to log in again.
+    /// The caller lacks the permission, or has to log in again.
     pub fn may_delete(
         &self,
         caller: &Caller,
@@ -444,24 +450,24 @@ impl Reader {
         Ok(self.shared().state.read().check(caller).delete(deletion)?)
     }
 
-    /// Whether a caller may do whatever a txn could come to.
+    /// Checks the caller's permissions for the compares and both branches of a txn.
     ///
     /// # Errors
-    /// It may not, or it has to log in again.
+    /// The caller lacks a permission, or has to log in again.
     pub fn may_txn(&self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), Rejection> {
         Ok(self.shared().state.read().check(caller).txn(txn)?)
     }
 
-    /// Whether a caller may use all keys of a lease.
+    /// Checks that the caller has `access` to all keys of a lease.
     ///
     /// # Errors
-    /// It may not, or it has to log in again.
+    /// The caller lacks a permission, or has to log in again.
     pub fn may_use(&self, caller: &Caller, id: LeaseId, access: Access) -> Result<(), Rejection> {
         Ok(self.shared().state.read().check(caller).lease(id, access)?)
     }
 
-    /// Events of a range from revision `from` on, at most about `bytes_max` of
-    /// them and looking at a bounded number of rows: call again from `next`.
+    /// Returns the events of a range from revision `from` on, up to about `bytes_max` bytes. One
+    /// call examines a bounded number of rows: continue from the result's `next`.
     ///
     /// # Errors
     /// `Compacted` when `from` lies below the compact revision.
@@ -474,7 +480,8 @@ impl Reader {
         self.history_within(range, from, (bytes_max, usize::MAX))
     }
 
-    /// The same, which ends before a revision whose events take more memory than the second bound.
+    /// Returns events like `history`, with `bytes_max.0` as the size limit. Also stops before a
+    /// revision whose events need more than `bytes_max.1` bytes of memory.
     pub(crate) fn history_within(
         &self,
         range: &KeyRange,
@@ -484,19 +491,20 @@ impl Reader {
         history::history(&self.shared(), range, from, bytes_max)
     }
 
-    /// Keeps the history from a revision on. Only the applier may call it, because only the applier
-    /// knows how far a purge has come.
+    /// Keeps the history from revision `first` on readable, even after a purge. Only the applier
+    /// may call this, because only the applier knows how far a purge has come.
     pub(crate) fn hold(&self, first: i64) -> Option<history::Hold> {
         history::Hold::new(&self.shared(), first)
     }
 
-    /// What a key held before a revision; `None` too if that is compacted.
+    /// Returns a key's version just before `revision`; `None` if the key did not exist then, or if
+    /// that version is compacted.
     pub fn before(&self, key: &[u8], revision: Revision) -> Option<KeyValue> {
         history::before(&self.shared(), key, revision)
     }
 
-    /// The revisions at which a key changed, the newest first, and whether the change was a
-    /// deletion. Those that a compaction has made unreadable are left out.
+    /// Returns up to `max` revisions at which a key changed, the newest first, each with a flag
+    /// that is true for a deletion. Compacted versions are left out.
     pub fn versions(&self, key: &[u8], max: usize) -> Vec<(Revision, bool)> {
         let shared = self.shared();
         let state = shared.state.read();
@@ -533,7 +541,7 @@ impl Reader {
         self.shared().quota.store(bytes, Ordering::Relaxed);
     }
 
-    /// Keys alive.
+    /// Returns the number of live keys.
     pub fn keys_total(&self) -> u64 {
         self.shared().state.read().keyspace.len() as u64
     }

@@ -1,24 +1,24 @@
 //! The reasons for which the store refuses a request; the same on all members.
 
-/// A refusal, in etcd's words (`api/status.rs` has codes and wire texts).
+/// The reason why the store rejects a request. `api/status.rs` maps it to etcd's code and message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// History below this revision is gone.
+    /// The requested revision has been compacted.
     #[error("required revision has been compacted, oldest is {oldest}")]
     Compacted {
         /// The compact revision, which can still be read.
         oldest: i64,
     },
-    /// Nothing has happened there yet.
+    /// The requested revision is newer than the store's revision.
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// A put that keeps value or lease needs a key that exists.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     #[error("key not found")]
     KeyNotFound,
     /// There is no such lease.
     #[error("requested lease not found")]
     LeaseNotFound,
-    /// There is such a lease.
+    /// A lease with the requested ID already exists.
     #[error("lease already exists")]
     LeaseExists,
     /// The TTL is longer than etcd allows.
@@ -27,35 +27,35 @@ pub enum Rejection {
     /// The quota is used up.
     #[error("database space exceeded")]
     NoSpace,
-    /// The members' data differ.
+    /// A CORRUPT alarm is active: the members' data differ.
     #[error("corrupt cluster")]
     Corrupt,
     /// There is no such member.
     #[error("member not found")]
     MemberNotFound,
-    /// There is a member of that id.
+    /// A member with the new member's ID already exists.
     #[error("member ID already exist")]
     MemberExists,
-    /// Another member has one of the URLs.
+    /// Another member has one of the peer URLs.
     #[error("peer URLs already exist")]
     PeerUrlExists,
-    /// No more learners for now.
+    /// The cluster already has the maximum number of learners.
     #[error("too many learner members in cluster")]
     TooManyLearners,
-    /// It has a vote already.
+    /// The member to promote is already a voter.
     #[error("can only promote a learner member")]
     NotLearner,
-    /// Without its last voter the cluster could commit nothing.
+    /// The member to remove is the last voter, without which the cluster could commit nothing.
     #[error("not enough started members")]
     LastVoter,
-    /// The answer is longer than a message can be.
+    /// The response exceeds the maximum size of a gRPC message.
     #[error("response is too large")]
     TooLong,
-    /// A txn was applied without its ranges, as etcd before 3.7 does on the members that were not
-    /// asked. Its caller is told that the outcome is unknown.
+    /// A txn was applied without its ranges, as etcd before 3.7 does on the members that did not
+    /// receive the request. The client gets a timeout error, because the outcome is unknown.
     #[error("request timed out")]
     OutcomeUnknown,
-    /// Users, roles or rights forbid it.
+    /// An authentication or permission check has failed, or a user or role change is invalid.
     #[error(transparent)]
     Denied(#[from] Denied),
     /// The member that proposed it should have refused it. A member checks what
@@ -64,13 +64,13 @@ pub enum Rejection {
     Malformed,
 }
 
-/// A refusal that has to do with users, roles and rights.
+/// A rejection that concerns users, roles or permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     /// Authentication is off, so no user can log in.
     #[error("authentication is not enabled")]
     AuthNotEnabled,
-    /// No such user, or not its password.
+    /// The user does not exist, or the password is wrong.
     #[error("authentication failed, invalid user ID or password")]
     AuthFailed,
     /// The user has no password, and never will have.
@@ -79,16 +79,16 @@ pub enum Denied {
     /// The caller has not logged in, or a new user has no name.
     #[error("user name is empty")]
     UserEmpty,
-    /// There is such a user.
+    /// A user with the new user's name already exists.
     #[error("user name already exists")]
     UserAlreadyExists,
     /// There is no such user.
     #[error("user name not found")]
     UserNotFound,
-    /// A role needs a name.
+    /// A new role has an empty name.
     #[error("role name is empty")]
     RoleEmpty,
-    /// There is such a role.
+    /// A role with the new role's name already exists.
     #[error("role name already exists")]
     RoleAlreadyExists,
     /// There is no such role.
@@ -97,25 +97,25 @@ pub enum Denied {
     /// The user does not have the role.
     #[error("role is not granted to the user")]
     RoleNotGranted,
-    /// A grant of no right.
+    /// A request to grant a permission contains no permission.
     #[error("permission not given")]
     PermissionNotGiven,
-    /// The role does not have the right.
+    /// The role does not have the permission to revoke.
     #[error("permission is not granted to the role")]
     PermissionNotGranted,
-    /// Without this there would be no way back.
+    /// The change would remove root's access while auth is on, or grant an invalid key range.
     #[error("invalid auth management")]
     InvalidAuthManagement,
-    /// Accounts cannot be enforced without a user `root`.
+    /// Authentication cannot be enabled without a user `root`.
     #[error("root user does not exist")]
     RootUserNotExist,
-    /// Accounts cannot be enforced if `root` may do nothing.
+    /// Authentication cannot be enabled unless the user `root` has the role `root`.
     #[error("root user does not have root role")]
     RootRoleNotExist,
-    /// The user may not do that.
+    /// The user lacks a permission that the request needs.
     #[error("permission denied")]
     PermissionDenied,
-    /// Rights have changed since they were checked: log in again.
+    /// Users or roles have changed since the caller was authenticated: log in again.
     #[error("revision of auth store is old")]
     AuthOldRevision,
 }

@@ -1,11 +1,13 @@
-//! [`Losses`]: copies the intact rows of a damaged store into an empty engine, and names the rest.
+//! [`Losses`]: copies the intact rows of a damaged store into an empty engine, and lists the lost
+//! rows.
 //!
-//! A stub names the key of a damaged value. A small value is in a block of whole rows, which fails
-//! as a unit. Such a block is also read without its checksum, but only for the names of its keys.
+//! For a damaged large value, its stub still has the key. A small value is in a RocksDB block of
+//! whole rows, which fails as a unit. Such a block is also read without its checksum, but only to
+//! recover its keys.
 //!
 //! A lost row is first copied with a placeholder as its value, so that the txns in the rest of the
-//! raft log find the revisions that they compare. [`Losses::delete_keys`] then removes it, and the
-//! rows that have inherited the placeholder. Its key must not go back to an earlier value.
+//! raft log find the revisions that they compare. [`Losses::delete_keys`] then removes that row,
+//! and the rows that have inherited the placeholder. The key must not go back to an earlier value.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -25,15 +27,17 @@ use kat_proto::etcdserverpb::{self as pb, compare::CompareTarget, request_op};
 use kat_proto::ids::LogIndex;
 use kat_proto::mvccpb::KeyValue;
 
-/// Stands for a lost value. The random bytes keep it apart from the values of clients.
+/// The value written in place of a lost value. Its random bytes distinguish it from clients'
+/// values.
 const PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd3";
-/// A position after all rows. A position is the revision and the place within it, as one number.
+/// A row position after all rows. A position is the main revision and the sub-revision, as one
+/// number.
 const END: u128 = 1 << 127;
 
 /// The rows that a salvage has not copied.
 #[derive(Debug, Default)]
 pub struct Losses {
-    /// The rows whose key is known.
+    /// The version and the key of each lost row whose key is known.
     rows: Vec<(Version, Vec<u8>)>,
     /// The first and the last revision around each unreadable block. Keys that these revisions have
     /// changed may be unknown.
@@ -43,8 +47,8 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// Copies a store. This panics at damage outside its keys: without its users or its leases, a
-    /// store must not be restored.
+    /// Copies the intact rows of a store, and returns the losses. Panics at damage outside the
+    /// keyspace: without its users or its leases, a store must not be restored.
     pub fn copy(from: &dyn Engine, to: &dyn Engine) -> Losses {
         for family in [LEASES, AUTH, MEMBERS, ALARMS, META] {
             from.scan(family, &[], None, &mut |key, row| {
@@ -85,7 +89,8 @@ impl Losses {
         put(to, REVISIONS, key, row);
     }
 
-    /// Visits the rows at which a scan fails. Those of other tables can still be read one by one.
+    /// Salvages the rows from `start` to `end`, where a scan fails. Rows in other, intact SST files
+    /// can still be read one by one.
     fn copy_block(&mut self, (from, to): (&dyn Engine, &dyn Engine), start: u128, end: u128) {
         let mut visit = |key: &[u8], unverified: &[u8]| {
             match tolerate(|| from.get(REVISIONS, key)) {
@@ -96,7 +101,7 @@ impl Losses {
             Continue(())
         };
         let [start, end] = [start, end].map(u128::to_be_bytes);
-        // The damage may also hide the names.
+        // The damage may also make the keys unreadable.
         tolerate(|| from.scan_unverified(REVISIONS, &start, &end, &mut visit)).ok();
         to.flush();
     }
@@ -122,7 +127,7 @@ impl Losses {
         };
         let mut keys = self.rows.iter().map(|(_, key)| key);
         let depends = if is_etcd_entry(data) {
-            // An entry of a migration counts if it names the key at all.
+            // An entry in etcd's format counts if it contains the key's bytes anywhere.
             keys.any(|key| data.windows(key.len()).any(|it| it == key) && is_lost(key))
         } else {
             let requests = Vec::from_iter(read_entry(data).into_iter().filter_map(|it| it.1));
@@ -170,7 +175,7 @@ impl Losses {
     }
 }
 
-/// Tells whether a txn, or one within it, compares the value of a key.
+/// Returns whether a txn, or a txn nested in it, compares the value of `key`.
 fn compares(txn: &pb::TxnRequest, key: &[u8]) -> bool {
     let reads = |it: &pb::Compare| {
         it.target == i32::from(CompareTarget::Value)

@@ -42,48 +42,50 @@ use std::ops::Deref;
 
 use crate::engine::{self, Family};
 
-/// How the state engine is opened.
+/// The options with which the store's engine is opened: its column families, and no WAL.
 pub const ENGINE: engine::Options = engine::Options {
     families: &["revisions", "leases", "auth", "members", "alarms", "meta", "default"],
     wal: false,
 };
 
-/// What happened to keys.
+/// The column family with one row for each version of a key, sorted by revision.
 pub(super) const REVISIONS: Family = Family(0);
-/// Leases, their keys aside.
+/// The column family of leases. The attached keys are not stored there.
 pub(super) const LEASES: Family = Family(1);
-/// Users and roles.
+/// The column family of users, roles and the auth status.
 pub(super) const AUTH: Family = Family(2);
-/// The beginnings of the keys of users and roles.
+/// The prefix of a user's row key. `ROLE` is the prefix for a role.
 pub(super) const USER: &str = "user/";
 pub(super) const ROLE: &str = "role/";
-/// Who belongs to the cluster.
+/// The column family of current and removed members.
 pub(super) const MEMBERS: Family = Family(3);
-/// Active alarms.
+/// The column family of active alarms.
 pub(super) const ALARMS: Family = Family(4);
-/// Single numbers.
+/// The column family of metadata, such as the applied index and the revision.
 pub(super) const META: Family = Family(5);
-/// Large rows. It is RocksDB's own family: an earlier release cannot open a store with a new one.
+/// The column family of large rows, compressed. It is RocksDB's `default` family, because an
+/// earlier release cannot open a store that has a new family.
 pub(super) const VALUES: Family = Family(6);
 
-/// The newest format that this version knows. It rises by one with each release that adds a
-/// command, a row or a rule. A store has it from when all members of its cluster know it, so that
-/// members can be upgraded one by one, and put back until the last one is upgraded.
+/// The newest storage format that this version supports. It rises by one with each release that
+/// adds a command, a row or a rule. A store adopts a format once all members of its cluster support
+/// it, so members can be upgraded one by one, and rolled back until the last one is upgraded.
 pub const FORMAT: u32 = 5;
 /// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
 /// the row `compatible` until the migration is finished.
 pub const MIGRATED_FORMAT: u32 = 2;
-/// The format from which a member keeps its raft log in segments. The rows are those of the formats
-/// before.
+/// The storage format from which a member keeps its raft log in segment files. The store's rows are
+/// unchanged.
 pub const SEGMENTS_FORMAT: u32 = 3;
-/// The format from which large rows are split (`rows/`). Snapshot files have whole rows.
+/// The storage format from which a large row is split into a stub and a compressed value (`rows/`).
+/// Snapshot files have whole rows.
 pub(super) const SPLIT_FORMAT: u32 = 4;
-/// The format from which a grant replaces every permission that its role has for the same range.
-/// It also shows that no member runs kat 0.5.0 or older.
+/// The storage format from which a grant replaces every permission that its role has for the same
+/// range. This format also shows that no member runs kat 0.5.0 or older.
 pub const GRANTS_FORMAT: u32 = 5;
-/// The format from which a snapshot stream has split rows as they are stored.
+/// The storage format from which a snapshot stream sends split rows without decompressing them.
 pub(super) const SPLIT_STREAM_FORMAT: u32 = 5;
-/// The row `converted` at the end: it is after all keys.
+/// The value of the row `converted` once all large rows are split. It sorts after all row keys.
 pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
 /// The format with which every store begins.
 pub(super) const FIRST_FORMAT: u32 = 1;
@@ -97,20 +99,21 @@ pub(super) mod meta {
     pub(in crate::store) const REVISION: &[u8] = b"revision";
     pub(in crate::store) const SCHEDULED: &[u8] = b"scheduled";
     pub(in crate::store) const FINISHED: &[u8] = b"finished";
-    /// Whether the last purge left rows to the next one.
+    /// The row that says whether the last purge kept compacted rows for the next purge.
     pub(in crate::store) const LEFTOVERS: &[u8] = b"leftovers";
     pub(in crate::store) const ALLOCATED: &[u8] = b"allocated";
     pub(in crate::store) const VERSION: &[u8] = b"version";
     pub(in crate::store) const DOWNGRADE: &[u8] = b"downgrade";
     pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
-    /// Only snapshot files depend on it, and earlier releases ignore it.
+    /// The row with the older etcd version that the data came from. Only snapshot files depend on
+    /// it, and earlier releases ignore it.
     pub(in crate::store) const ORIGIN: &[u8] = b"origin";
     pub(in crate::store) const STOCK: &[u8] = b"stock";
     pub(in crate::store) const CONVERTED: &[u8] = b"converted";
 }
 
-/// One change of one key: the transaction's revision, the place within it, and
-/// whether the key was deleted.
+/// The identity of one change of one key: etcd's main revision, the sub-revision within the
+/// transaction, and whether the change is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version {
     pub(super) main: i64,
@@ -118,10 +121,11 @@ pub(super) struct Version {
     pub(super) deleted: bool,
 }
 
-/// What a row of [`REVISIONS`] takes besides its body, in etcd's file and about so in ours.
+/// The overhead of a row of [`REVISIONS`] beyond its encoded `KeyValue`, in bytes. The number is
+/// that of etcd's file, and about right for kat's.
 pub(super) const ROW_BYTES: usize = 33;
 
-/// The end of the key of a deletion.
+/// The last byte of the row key of a deletion.
 const TOMBSTONE: u8 = b't';
 
 /// The key of a row of [`REVISIONS`].
@@ -140,7 +144,7 @@ impl Deref for RevisionKey {
 }
 
 impl Version {
-    /// The key of its row.
+    /// Returns the key of this version's row.
     pub(super) fn key(self) -> RevisionKey {
         let mut bytes = [TOMBSTONE; 17];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
@@ -148,7 +152,7 @@ impl Version {
         RevisionKey { bytes, len: if self.deleted { 17 } else { 16 } }
     }
 
-    /// From the key of a row.
+    /// Parses a version from the key of its row; `None` if the key is malformed.
     pub(super) fn parse(key: &[u8]) -> Option<Version> {
         let deleted = match key.get(16..)? {
             [] => false,
@@ -160,34 +164,34 @@ impl Version {
     }
 }
 
-/// The first key of a revision.
+/// Returns the smallest row key of revision `main`.
 pub(super) fn revision_start(main: i64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&main.max(0).to_be_bytes());
     key
 }
 
-/// A number of eight bytes.
+/// Decodes a big-endian number; `None` unless there are exactly eight bytes.
 pub(super) fn number(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.try_into().ok()?))
 }
 
-/// The row of the format.
+/// Decodes the storage format from its row of four bytes.
 pub(super) fn format_number(row: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(row.try_into().ok()?))
 }
 
-/// Tells whether a cluster version is one of the older ones that the row `origin` can have.
+/// Returns whether a cluster version is 3.4, 3.5 or 3.6, which the row `origin` can record.
 pub(super) fn is_origin(version: &[u8]) -> bool {
     matches!(version, [b'3', b'.', b'4'..=b'6', b'.', ..])
 }
 
-/// Two numbers of eight bytes.
+/// Decodes two big-endian numbers of eight bytes each.
 pub(super) fn pair(bytes: &[u8]) -> Option<(i64, i64)> {
     Some((number(bytes.get(..8)?)?, number(&bytes[8..])?))
 }
 
-/// The row of two numbers.
+/// Encodes two numbers as a row, big-endian.
 pub(super) fn pair_row(first: i64, second: i64) -> [u8; 16] {
     let mut row = [0; 16];
     row[..8].copy_from_slice(&first.to_be_bytes());
@@ -195,7 +199,7 @@ pub(super) fn pair_row(first: i64, second: i64) -> [u8; 16] {
     row
 }
 
-/// A length, as etcd counts.
+/// Converts a length to `i64`, the type of etcd's counts and sizes.
 pub(super) fn signed(len: u64) -> i64 {
     i64::try_from(len).expect("memory holds fewer")
 }

@@ -1,7 +1,7 @@
-//! The time and the author of a command, for the archive. They change no state.
+//! Stamps: the time and the author of a command, for the archive. A stamp changes no state.
 //!
-//! Both are fields that 0.2.0 skips, so they need no new storage format. The store does not keep
-//! them: a member that restarts during an outage of the archive can lose them.
+//! kat 0.2.0 skips the stamp's fields, so stamps need no new storage format. The store does not
+//! keep them: a member that restarts during an outage of the archive can lose them.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,7 +10,8 @@ use super::command::{Caller, Request};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::kat::log::Stamp;
 
-/// The first byte of a stamp. A stamp stands first, so a command without one costs a comparison.
+/// The first byte of a command that has a stamp. The stamp is encoded first, so one comparison
+/// detects a command without a stamp.
 const FIRST_BYTE: u8 = 5 << 3;
 
 /// Returns the stamp of an encoded command.
@@ -18,11 +19,11 @@ pub(super) fn read(command: &Bytes) -> Option<Stamp> {
     if command.first() != Some(&FIRST_BYTE) {
         return None;
     }
-    // From a slice: the address must not keep the whole entry in memory.
+    // Decode from a slice, which copies: the address must not keep the whole entry in memory.
     Stamp::decode(&command[..]).ok()
 }
 
-/// Returns a revision of the archive that has nothing but its time and author.
+/// Returns an archive record with only the command's time, author and cause filled in.
 pub(super) fn author(stamp: Stamp, caller: &Caller, request: &Request) -> Revision {
     let cause = match request {
         Request::LeaseExpire(_) => Cause::LeaseExpired,

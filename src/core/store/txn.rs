@@ -1,8 +1,8 @@
 //! Txn: compares, then one of two lists of operations, all at one revision.
 //!
-//! Which way a txn goes, nested ones included, is decided on the state before
-//! it. Then the operations on that way are checked, all of them, before the
-//! first takes effect; and then nothing can fail any more.
+//! The branch of a txn, and of each nested txn, is chosen on the state before the txn. All
+//! operations of the chosen branches are then checked before the first takes effect, so nothing can
+//! fail afterwards.
 
 use std::cmp::Ordering;
 
@@ -26,14 +26,14 @@ use kat_proto::etcdserverpb::{
 use kat_proto::ids::LeaseId;
 use kat_proto::mvccpb::KeyValue;
 
-/// Keys and values that a txn may find: no message of gRPC's holds more.
+/// The most bytes of keys and values that a txn may return: a gRPC message holds no more.
 const FOUND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Keys that a compare looks at first. The slices then grow, so a compare that fails early reads
-/// little.
+/// The number of keys in the first slice that a range compare reads. Later slices grow, so a
+/// compare that fails early reads little.
 const FIRST_SLICE_KEYS: usize = 4;
 
-/// A txn whose way is decided.
+/// A txn whose compares have been evaluated, with the operations of the chosen branch.
 pub(super) struct Decided<'a> {
     holds: bool,
     ops: Vec<DecidedOp<'a>>,
@@ -47,7 +47,7 @@ enum DecidedOp<'a> {
 }
 
 impl<'a> Decided<'a> {
-    /// Compares on the state before the txn.
+    /// Evaluates the compares of a txn and its nested txns, on the state before the txn.
     pub(super) fn new(source: Source<'_>, txn: &'a TxnRequest) -> Result<Decided<'a>, Rejection> {
         let holds = all_hold(source, &txn.compare);
         let ops = if holds { &txn.success } else { &txn.failure };
@@ -62,7 +62,7 @@ impl<'a> Decided<'a> {
         Ok(Decided { holds, ops: ops.collect::<Result<_, Rejection>>()? })
     }
 
-    /// The operations on the way in order, those of nested txns in their places.
+    /// Collects the chosen operations in order, with nested txns flattened in place.
     fn steps<'b>(&'b self, steps: &mut Vec<&'b DecidedOp<'a>>) {
         for op in &self.ops {
             match op {
@@ -72,7 +72,7 @@ impl<'a> Decided<'a> {
         }
     }
 
-    /// The puts on the way.
+    /// Returns the puts of the chosen branch, including those of nested txns.
     pub(super) fn puts(&self) -> Vec<&'a PutRequest> {
         let mut steps = Vec::new();
         self.steps(&mut steps);
@@ -81,8 +81,8 @@ impl<'a> Decided<'a> {
         steps.into_iter().filter_map(put).collect()
     }
 
-    /// Whether everything on the way can be done; the first that cannot decides,
-    /// as in etcd. `current` is what is readable before the txn.
+    /// Checks that all chosen operations can succeed, and returns the first failure, as etcd does.
+    /// `current` has the readable revisions before the txn.
     pub(super) fn check(&self, source: Source<'_>, current: Published) -> Result<(), Rejection> {
         let mut steps = Vec::new();
         self.steps(&mut steps);
@@ -100,9 +100,8 @@ impl<'a> Decided<'a> {
         Ok(())
     }
 
-    /// Reads what is asked for, after [`Decided::check`]; a txn that would
-    /// write is refused, and one that finds more than a message can hold.
-    /// `found` counts the bytes.
+    /// Runs a read-only txn, after [`Decided::check`]. Rejects a txn that would write, or whose
+    /// results exceed a gRPC message. `found` accumulates the bytes of the results.
     pub(super) fn read(
         &self,
         source: Source<'_>,
@@ -130,7 +129,7 @@ impl<'a> Decided<'a> {
         Ok(TxnResponse { header: header(0), succeeded: self.holds, responses })
     }
 
-    /// Carries everything out, after [`Decided::check`].
+    /// Executes the chosen operations, after [`Decided::check`].
     pub(super) fn carry_out(&self, write: &mut Write<'_>) -> TxnResponse {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
@@ -160,8 +159,8 @@ fn range_at(source: Source<'_>, range: &RangeRequest, revision: i64) -> RangeRes
     answer.expect("the request was checked before anything was done")
 }
 
-/// Whether a put of a txn can be done after these deletions. etcd checks the
-/// state before the txn alone, and panics on a key that the txn itself deleted.
+/// Checks a txn's put, given the ranges that the txn has `deleted` before it. etcd checks only the
+/// state before the txn, and panics on a key that the txn itself deleted.
 fn check_step(source: Source<'_>, put: &PutRequest, deleted: &[KeyRange]) -> Result<(), Rejection> {
     check_put(source, put)?;
     let keeps = put.ignore_value || put.ignore_lease;
@@ -171,13 +170,14 @@ fn check_step(source: Source<'_>, put: &PutRequest, deleted: &[KeyRange]) -> Res
     Ok(())
 }
 
-/// Whether a put can be done.
+/// Checks that a put can succeed: its lease exists, and so does a key whose value or lease it
+/// keeps.
 pub(super) fn check_put(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     check_lease(source, put)?;
     check_kept(source, put)
 }
 
-/// Whether there is what a put is to keep.
+/// Checks that a put's key is not empty, and exists if `ignore_value` or `ignore_lease` is set.
 fn check_kept(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     if put.key.is_empty() {
         return Err(Rejection::Malformed);
@@ -189,7 +189,7 @@ fn check_kept(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether the lease of a put exists.
+/// Checks that the lease of a put exists, if the put names one.
 fn check_lease(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     let exists = || source.shared.state.read().leases.exists(LeaseId(put.lease));
     if put.lease == 0 || put.ignore_lease || exists() {
@@ -198,8 +198,8 @@ fn check_lease(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
     Err(Rejection::LeaseNotFound)
 }
 
-/// Whether a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and treat
-/// it as compacted. This release proposes 0 instead.
+/// Checks that a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and
+/// treat it as compacted. This release proposes 0 instead.
 fn check_range(request: &RangeRequest, current: Published) -> Result<(), Rejection> {
     range::check(request)?;
     if request.revision < 0 && request.revision < current.compacted {
@@ -213,8 +213,8 @@ pub(super) fn all_hold(source: Source<'_>, compares: &[Compare]) -> bool {
     compares.iter().all(|compare| satisfies(source, compare))
 }
 
-/// Whether all keys of a compare satisfy it; no key counts as one that is
-/// missing.
+/// Returns whether every key in a compare's range satisfies the compare. A range without keys
+/// counts as one missing key.
 fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
     let test = Test {
         result: CompareResult::try_from(compare.result).ok(),
@@ -248,8 +248,8 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
     }
 }
 
-/// What etcd makes of numbers that it does not know: an unknown target is equal
-/// to its operand, an unknown result holds. Only etcd and kat 0.5.0 log such a compare.
+/// The condition of one compare. As in etcd, an unknown target counts as equal to its operand, and
+/// an unknown result always holds. Only etcd and kat 0.5.0 log such a compare.
 struct Test<'a> {
     result: Option<CompareResult>,
     target: Option<CompareTarget>,
@@ -268,7 +268,8 @@ impl Test<'_> {
         }
     }
 
-    /// `None` is the value of a missing key, of which nothing is true.
+    /// Compares a key's target field with the operand. Returns `None` for the value of a missing
+    /// key, which satisfies no compare.
     fn compare(&self, source: Source<'_>, pick: Option<Pick>) -> Option<Ordering> {
         let Some(target) = self.target else { return Some(Ordering::Equal) };
         if target == CompareTarget::Value {
@@ -283,7 +284,7 @@ impl Test<'_> {
         Some(number.cmp(&self.operand_number()))
     }
 
-    /// The operand of the target's own kind, or zero.
+    /// Returns the numeric operand if its kind matches the compare's target, and otherwise zero.
     fn operand_number(&self) -> i64 {
         match (self.target, self.operand) {
             (Some(CompareTarget::Version), Some(TargetUnion::Version(number)))

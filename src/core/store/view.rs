@@ -7,13 +7,12 @@
 //!                published      entry in the making
 //! ```
 //!
-//! The applier changes the index at once, command by command, under short locks;
-//! readers look at the published revision and skip what is newer. A [`View`] pins
-//! its revision: no compaction that comes later purges what the view can see, so
-//! a read may let the lock go between slices. A [`ListView`] does the same for as
-//! long as a client takes to receive a list. Rows that are not yet in the engine
-//! are newer than anything published; only the applier meets them, and it passes
-//! them along ([`Source::unwritten`]).
+//! The applier changes the index at once, command by command, under short locks. Readers use the
+//! published revision, and skip newer versions. A [`View`] pins its revision: no later compaction
+//! purges the rows that the view can see, so a read may release the lock between slices. A
+//! [`ListView`] pins a revision for as long as a client takes to receive a range response. Rows
+//! that are not yet in the engine are newer than anything published. Only the applier reads them,
+//! through [`Source::unwritten`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -42,7 +41,8 @@ use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 use kat_proto::mvccpb::KeyValue;
 
-/// Rows and bytes that are fetched at once. The engine has a copy of them meanwhile.
+/// The most rows fetched from the engine in one call, with `FETCH_BYTES_MAX` as the limit in bytes.
+/// The engine holds a copy of the rows during the call.
 const FETCH_MAX: usize = 128;
 const FETCH_BYTES_MAX: usize = 256 << 10;
 
@@ -60,31 +60,31 @@ pub(super) fn parts(mut picks: &mut [Pick]) -> impl Iterator<Item = &mut [Pick]>
     })
 }
 
-/// Asked between the slices of a long read, while it holds no lock: whether the
-/// caller still waits for the answer. It may block, so that other reads have their
-/// turn. A read that may not go on ends early, and its answer means nothing.
+/// A callback that a long read calls between slices, while it holds no lock. It returns whether the
+/// caller still wants the result, and may block so that other reads get their turn. On false, the
+/// read ends early and its result is meaningless.
 pub type Pace = dyn Fn() -> bool + Send + Sync;
 
-/// A store, as its applier and its readers hold it.
+/// The engine and the in-memory state of a store, shared by its applier and its readers.
 ///
 /// - Locks are taken in the order of the fields.
 pub(super) struct Shared {
     pub(super) engine: Arc<dyn Engine>,
     /// The quota in bytes; 0 or less is none.
     pub(super) quota: AtomicI64,
-    /// Whether accounts are enforced: every call reads it, so it needs no lock.
+    /// Whether authentication is enabled. Every call reads this flag, so it needs no lock.
     pub(super) is_auth_on: AtomicBool,
-    /// Whether any member is a learner: every call asks, and most clusters have none.
+    /// Whether any member is a learner. Every call checks this flag, and most clusters have none.
     pub(super) has_learner: AtomicBool,
     /// Whether stock etcd may be a member, as of the last published entry.
     pub(super) is_compatible: AtomicBool,
-    /// Counts the bounded steps in which entries are applied.
+    /// The applier's progress counter, which advances even within one long entry.
     pub(super) steps: AtomicU64,
-    /// Whether `policy` has any quota: every write asks.
+    /// Whether `policy` has any prefix quota. Every write checks this flag.
     pub(super) has_policy: AtomicBool,
-    /// Whether all large rows are split.
+    /// Whether all large rows have been converted to a stub and a compressed value.
     pub(super) is_converted: AtomicBool,
-    /// Whether their conversion waits for disk space.
+    /// Whether the conversion of large rows is waiting for disk space.
     pub(super) conversion_waits: AtomicBool,
     /// Held during a slice of a purge, so that the conversion writes no purged row again.
     pub(super) purging: Mutex<()>,
@@ -93,15 +93,16 @@ pub(super) struct Shared {
     pub(super) state: RwLock<State>,
     pub(super) hashes: Mutex<Kept>,
     pub(super) pins: Mutex<Pins>,
-    /// Of the last entry that has kept no events for some keys: the first and the last of them.
+    /// The smallest and largest key whose events were dropped to save memory, in the last entry
+    /// that dropped any.
     pub(super) eventless: Mutex<Option<(Bytes, Bytes)>>,
 }
 
-/// The store that readers look at: a snapshot puts another one in its place. What was
-/// begun before goes on with the old one.
+/// A pointer to the store that readers use. A snapshot swaps in a new store; reads in progress
+/// finish on the old store.
 pub(super) type Current = ArcSwap<Shared>;
 
-/// All that is in memory.
+/// The in-memory state of a store, under one lock.
 pub(super) struct State {
     pub(super) keyspace: Keyspace,
     pub(super) leases: Leases,
@@ -110,14 +111,14 @@ pub(super) struct State {
     pub(super) members: Members,
     /// The release of stock etcd whose rules apply to the entries in etcd's form.
     pub(super) stock: Option<Release>,
-    /// How far purged space was given back.
+    /// The revision of the last compaction whose purge has finished.
     pub(super) finished: i64,
     pub(super) published: Published,
-    /// Bytes in use at their highest.
+    /// The highest size in use since the last defragmentation, in bytes.
     pub(super) allocated: i64,
 }
 
-/// What readers see: as of the end of an entry.
+/// The applied index, revision and compact revision that readers see, as of the end of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Published {
     pub(super) applied: LogIndex,
@@ -126,7 +127,7 @@ pub(super) struct Published {
 }
 
 impl Published {
-    /// The revision that a request means: zero or less is the newest.
+    /// Checks that a request's revision is readable, and returns it. Zero or less means the newest.
     pub(super) fn resolve(&self, revision: i64) -> Result<i64, Rejection> {
         match revision {
             ..=0 => Ok(self.revision),
@@ -138,7 +139,7 @@ impl Published {
 }
 
 impl Shared {
-    /// A new store's.
+    /// Creates the shared state of a store that was just opened.
     pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: State) -> Shared {
         let converted = engine.get(META, meta::CONVERTED);
         Shared {
@@ -160,37 +161,37 @@ impl Shared {
         }
     }
 
-    /// Pins a revision, which must be published and readable; the caller holds
-    /// a lock of the state, so that no compaction comes in between.
+    /// Pins a revision, which must be published and readable. The caller must hold a lock on the
+    /// state, so that no compaction comes in between.
     pub(super) fn pin(self: &Arc<Shared>, published: Published, at: i64) -> View {
         self.pins.lock().add_view(at);
         View { shared: Arc::clone(self), published, at, pace: None }
     }
 
-    /// The format in the rows, which lags that in memory while an entry is applied.
+    /// Returns the storage format in the engine, which lags the one in memory during an apply.
     pub(super) fn written_format(&self) -> Option<u32> {
         self.engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
     }
 
-    /// Whether the rows take more than a percentage of the quota.
+    /// Returns whether the size in use exceeds `percent` of the quota.
     pub(super) fn exceeds(&self, percent: i64) -> bool {
         let quota = self.quota.load(Ordering::Relaxed);
         quota > 0 && self.state.read().in_use() > quota / 100 * percent
     }
 
-    /// Counts a step of the applier, which is the only writer of the number.
+    /// Advances the applier's progress counter. Only the applier may call this.
     pub(super) fn step(&self) {
         self.steps.store(self.steps.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
-    /// The newest state, with the changes of the entry that is being applied; only the
-    /// applier may ask for it.
+    /// Returns the newest state, including the changes of the entry that is being applied. Only the
+    /// applier may call this.
     pub(super) fn tip<'a>(&'a self, work: &'a Work) -> Source<'a> {
         self.step();
         Source { shared: self, unwritten: &work.unwritten, at: TIP, pace: None }
     }
 
-    /// Pins the revision that a request means.
+    /// Pins a request's revision for reading. A revision of 0 or less means the newest.
     pub(super) fn view(self: &Arc<Shared>, revision: i64) -> Result<View, Rejection> {
         let state = self.state.read();
         let at = state.published.resolve(revision)?;
@@ -198,7 +199,7 @@ impl Shared {
     }
 }
 
-/// The store at a revision, for as long as this lives.
+/// The store at one revision, which is pinned against purges until the view is dropped.
 pub(crate) struct View {
     shared: Arc<Shared>,
     pub(super) published: Published,
@@ -207,12 +208,12 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// What it is a view of.
+    /// Returns the store that the view reads.
     pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
-    /// Where its rows come from.
+    /// Returns a source for reading rows at the view's revision.
     pub(super) fn source(&self) -> Source<'_> {
         let pace = self.pace.as_deref();
         Source { shared: &self.shared, unwritten: &[], at: self.at, pace }
@@ -225,20 +226,21 @@ impl Drop for View {
     }
 }
 
-/// The store at the revision of a list, until the list is sent or lost.
+/// A pinned revision for a response that is read while it is sent. A purge does not wait for this
+/// pin, and may drop it.
 pub(super) struct ListView {
     shared: Arc<Shared>,
     at: i64,
 }
 
 impl ListView {
-    /// Keeps what a view can see.
+    /// Pins the revision of `view` for the duration of a response.
     pub(super) fn new(view: &View) -> ListView {
         view.shared.pins.lock().add_list(view.at);
         ListView { shared: Arc::clone(&view.shared), at: view.at }
     }
 
-    /// Begins to read some of it.
+    /// Begins a read at the pinned revision. Fails with `Compacted` if a purge has dropped the pin.
     pub(super) fn read(&self) -> Result<ListRead, Rejection> {
         if self.shared.pins.lock().begin_read(self.at) {
             return Ok(ListRead { shared: Arc::clone(&self.shared), at: self.at });
@@ -253,14 +255,14 @@ impl Drop for ListView {
     }
 }
 
-/// A list that is being read.
+/// A read in progress through a `ListView`. No purge drops the pin while this guard lives.
 pub(super) struct ListRead {
     shared: Arc<Shared>,
     at: i64,
 }
 
 impl ListRead {
-    /// Where its rows come from.
+    /// Returns a source for reading rows at the pinned revision.
     pub(super) fn source(&self) -> Source<'_> {
         Source { shared: &self.shared, unwritten: &[], at: self.at, pace: None }
     }
@@ -272,44 +274,45 @@ impl Drop for ListRead {
     }
 }
 
-/// The newest state, which only the applier may ask for.
+/// The pseudo-revision of the newest state, including unpublished changes. Only the applier uses
+/// it.
 const TIP: i64 = i64::MAX;
 
-/// A revision to read at, and where its rows are.
+/// A handle for reading keys at one revision, from the index, the cache and the engine.
 ///
 /// - A reader has pinned the revision; only the applier reads without a pin.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub(super) shared: &'a Shared,
-    /// Rows on their way to the engine, ascending.
+    /// The rows of the current entry that are not in the engine yet, in ascending order.
     pub(super) unwritten: &'a [(Version, Bytes)],
     pub(super) at: i64,
-    /// `None` for reads that always come to their end.
+    /// The callback that can end a long read early; `None` for reads that always complete.
     pub(super) pace: Option<&'a Pace>,
 }
 
 impl Source<'_> {
-    /// Whether a long read is to go on; asked without a lock.
+    /// Returns whether a long read should continue. The caller must hold no lock.
     pub(super) fn goes_on(&self) -> bool {
         self.step();
         self.pace.is_none_or(|pace| pace())
     }
 
-    /// Counts a step if the applier reads.
+    /// Advances the applier's progress counter, if this read is the applier's.
     fn step(&self) {
         if self.at == TIP {
             self.shared.step();
         }
     }
 
-    /// One key.
+    /// Looks up a key's version in the index; `None` if the key does not exist at this revision.
     pub(super) fn pick(&self, key: &[u8]) -> Option<Pick> {
         Cost::count(|done| done.looks += 1);
         self.shared.state.read().keyspace.pick(key, self.at)
     }
 
-    /// How many keys live in a range; `None` if that takes a walk, because the
-    /// revision is history or a very large entry is being applied.
+    /// Returns the number of live keys in a range. Returns `None` if counting needs a scan, because
+    /// the revision is an old one or a very large entry is being applied.
     pub(super) fn count(&self, range: &KeyRange) -> Option<i64> {
         let state = self.shared.state.read();
         if self.at < state.published.revision || state.keyspace.lacks_flips {
@@ -318,13 +321,13 @@ impl Source<'_> {
         Some(if range.is_empty() { 0 } else { state.keyspace.count(range, self.at) })
     }
 
-    /// What one key holds.
+    /// Reads a key with its value; `None` if the key does not exist at this revision.
     pub(super) fn get(&self, key: &[u8]) -> Option<KeyValue> {
         let pick = self.pick(key)?;
         Some(body::decode(self.body(pick)))
     }
 
-    /// The body of one pick.
+    /// Returns the encoded `KeyValue` of a version, from memory or from the engine.
     pub(super) fn body(&self, pick: Pick) -> Bytes {
         let mut picks = [pick];
         self.fetch(&mut picks);
@@ -332,7 +335,7 @@ impl Source<'_> {
         pick.body.expect("it was fetched")
     }
 
-    /// Fetches the bodies that were not in memory.
+    /// Fetches the rows of those `picks` whose rows were not in the cache.
     pub(super) fn fetch(&self, picks: &mut [Pick]) {
         parts(picks).for_each(|part| self.fetch_part(part));
     }

@@ -1,4 +1,4 @@
-//! [`Work`]: what the entry that is being applied has done so far.
+//! [`Work`]: the rows and results of the entry that is being applied.
 //!
 //! The commands of an entry add their rows and results to it, one after the other;
 //! at the end of the entry the rows are written as one batch.
@@ -9,15 +9,16 @@ use super::outcome::Applied;
 use super::schema::Version;
 use crate::engine::Batch;
 
-/// What an entry has done so far.
+/// The rows and results that the entry being applied has produced so far.
 #[derive(Default)]
 pub(super) struct Work {
     pub(super) batch: Batch,
     /// The rows of puts in the batch, ascending.
     pub(super) unwritten: Vec<(Version, Bytes)>,
     pub(super) applied: Applied,
-    /// The memory for the keys of the leases that have ended, with their events.
+    /// The estimated memory, in bytes, for deleting the keys of this entry's ended leases, with
+    /// events.
     pub(super) lease_bytes: usize,
-    /// The first and the last key whose event was not kept.
+    /// The smallest and largest key whose event was dropped to save memory.
     pub(super) eventless: Option<(Bytes, Bytes)>,
 }

@@ -1,8 +1,8 @@
-//! [`Write`]: one revision in the making.
+//! [`Write`]: the changes of one transaction, which form one revision.
 //!
-//! Its changes enter the index one by one, so that what follows in the same
-//! transaction sees them; readers do not, before the entry is published. The
-//! rows gather in the batch of the entry ([`Work`]).
+//! The changes enter the index one by one, so that later operations of the same transaction see
+//! them. Readers see them only once the entry is published. The rows collect in the entry's batch
+//! ([`Work`]).
 
 use bytes::Bytes;
 
@@ -27,25 +27,24 @@ pub(super) struct Write<'a> {
     shared: &'a Shared,
     work: &'a mut Work,
     begin: i64,
-    /// The number of changes.
+    /// The number of changes so far, which is also the next sub-revision.
     count: u32,
     events: Vec<Event>,
 }
 
 impl<'a> Write<'a> {
-    /// A transaction that has changed nothing yet.
+    /// Begins a transaction at the current revision.
     pub(super) fn begin(shared: &'a Shared, work: &'a mut Work) -> Write<'a> {
         let begin = shared.state.read().keyspace.revision;
         Write { shared, work, begin, count: 0, events: Vec::new() }
     }
 
-    /// The revision before the transaction if it has changed nothing so far,
-    /// else the transaction's.
+    /// Returns the transaction's revision, or the previous revision if it has changed nothing yet.
     pub(super) fn revision(&self) -> i64 {
         self.begin + i64::from(self.count > 0)
     }
 
-    /// The state with all changes so far.
+    /// Returns the newest state, including the transaction's changes so far.
     pub(super) fn tip(&self) -> Source<'_> {
         self.shared.tip(self.work)
     }
@@ -56,7 +55,7 @@ impl<'a> Write<'a> {
         Version { main: self.begin + 1, sub, deleted }
     }
 
-    /// Puts a key; `checked` said that this can be done.
+    /// Puts a key. The put must have passed `check_put`.
     pub(super) fn put(&mut self, request: &PutRequest) -> PutResponse {
         let asks = request.prev_kv || request.ignore_value || request.ignore_lease;
         let held = if asks { self.tip().get(&request.key) } else { None };
@@ -103,7 +102,7 @@ impl<'a> Write<'a> {
             response.deleted += signed(picks.len() as u64);
             let begin = self.begin;
             self.delete(picks.into_iter().map(|pick| {
-                // What this transaction wrote was not there before it.
+                // A version that this transaction wrote is not the key's previous version.
                 (pick.key, pick.body.filter(|_| pick.version.main <= begin))
             }));
         }
@@ -131,7 +130,7 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Deletes keys that live, each perhaps with the body that it had.
+    /// Deletes live keys. Each comes with its current row, if that has been fetched.
     fn delete(&mut self, keys: impl Iterator<Item = (Bytes, Option<Bytes>)>) {
         let shared = self.shared;
         shared.step();
@@ -151,7 +150,7 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Ends the transaction: the revision of the keyspace.
+    /// Ends the transaction, and returns the resulting revision of the keyspace.
     pub(super) fn end(self) -> i64 {
         let revision = self.revision();
         if self.count > 0 {

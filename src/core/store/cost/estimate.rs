@@ -1,8 +1,8 @@
 //! [`Estimate`]: the cost of a request before it runs, from one walk of its operations.
 //!
-//! The index knows the length of every row, so no row is read. The caller allows a number of steps
-//! in the index. A range that needs more counts with the sums of the tree, which are an upper
-//! bound. All compares are taken to hold, and the costlier branch of a txn to run.
+//! The index knows the length of every row, so no row is read. The caller limits the number of
+//! steps in the index. A range that needs more steps is estimated from the tree's sums, which are
+//! an upper bound. All compares are assumed to hold, and the costlier branch of a txn to run.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -22,9 +22,9 @@ use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use kat_proto::ids::LeaseId;
 
-/// The steps of an estimate on the thread of a connection.
+/// The most index keys that an estimate visits on the thread of a connection.
 const QUICK_STEPS: usize = 128;
-/// Costlier commands are applied one at a time anyway.
+/// The cap on a command's estimated work. Costlier commands are applied one at a time anyway.
 const EFFORT_MAX: usize = 64 << 20;
 
 /// A request of the service KV, or an operation of a txn.
@@ -40,9 +40,9 @@ pub enum Operation<'a> {
 /// The cost of a request, and the properties that decide how it is served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// The most that it costs in the current store.
+    /// An upper bound for the request's cost, in the current store.
     pub cost: Cost,
-    /// Whether more steps could give a lower cost.
+    /// Whether the step limit cut the estimate short, so that more steps could give a lower cost.
     pub is_loose: bool,
     /// Whether any branch writes.
     pub writes: bool,
@@ -57,7 +57,7 @@ pub struct Estimate {
 pub struct Heaviest<'a> {
     /// `put` or `delete` for a write, and otherwise `txn`.
     pub op: &'static str,
-    /// The first key.
+    /// The operation's key, or the first key of its range.
     pub key: &'a Bytes,
     /// etcd's `range_end`.
     pub end: &'a [u8],
@@ -71,7 +71,7 @@ impl Reader {
         self.estimate_within(operation, QUICK_STEPS)
     }
 
-    /// Estimates a request, and looks at about so many keys for that.
+    /// Estimates a request's cost, visiting at most about `steps` keys of the index.
     #[doc(hidden)]
     pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
         let mut walk = Walk::new(self, steps);
@@ -79,7 +79,7 @@ impl Reader {
         walk.finish(cost)
     }
 
-    /// Estimates a txn, and finds its costliest part if it succeeds, and if it fails.
+    /// Estimates a txn's cost. Also returns the costliest part of its success and failure branches.
     #[doc(hidden)]
     pub fn estimate_txn<'a>(&self, txn: &'a TxnRequest) -> (Estimate, [Option<Heaviest<'a>>; 2]) {
         let mut walk = Walk::new(self, QUICK_STEPS);
@@ -87,7 +87,7 @@ impl Reader {
         (walk.finish(cost), heaviest)
     }
 
-    /// Estimates the end of a lease.
+    /// Estimates the cost of revoking a lease and deleting its keys.
     #[doc(hidden)]
     pub fn estimate_revocation(&self, id: LeaseId) -> Cost {
         let (keys, key_bytes) = self.shared().state.read().leases.size(id);
@@ -109,8 +109,8 @@ impl Reader {
         u32::try_from(Cost { written_bytes, ..cost }.price().min(EFFORT_MAX)).ok()
     }
 
-    /// Returns the costliest key and the user of a command in an entry that was applied. An entry
-    /// in etcd's form is not read.
+    /// Returns the costliest key and the user of command number `place` in an applied entry.
+    /// Returns `None` for an entry in etcd's format.
     pub(crate) fn key_and_user(&self, entry: &Bytes, place: usize) -> Option<(Bytes, String)> {
         let commands = (!is_etcd_entry(entry)).then(|| read_entry(entry))?;
         let (caller, request) = commands.into_iter().nth(place)?.1?;
@@ -121,7 +121,7 @@ impl Reader {
 }
 
 impl Cost {
-    /// The cost of deleting keys of so many bytes together.
+    /// Returns the cost of deleting `keys` keys whose lengths add up to `key_bytes`.
     pub(in crate::store) fn of_deleting(keys: usize, key_bytes: usize) -> Cost {
         let applier_bytes = DELETED_KEY_BYTES * keys + WRITTEN_COPIES * key_bytes;
         Cost { writes: keys, applier_bytes, ..Cost::default() }
@@ -129,7 +129,7 @@ impl Cost {
 }
 
 impl<'a> Operation<'a> {
-    /// Returns a copy that another thread can have.
+    /// Returns an owned copy of the operation, which can move to another thread.
     pub fn to_op(self) -> Op {
         match self {
             Operation::Range(range) => Op::RequestRange(range.clone()),
@@ -166,10 +166,10 @@ struct Walk<'r, 'a> {
     estimate: Estimate,
     has_range: bool,
     heaviest: Option<Heaviest<'a>>,
-    /// The earlier puts of a txn, which its later ranges find, and their bytes.
+    /// The txn's earlier puts, which its later ranges may return. `put_bytes` is their total size.
     puts: Vec<&'a PutRequest>,
     put_bytes: usize,
-    /// The keys of its earlier deletions.
+    /// The number of keys that the txn's earlier deletions remove.
     deleted: i64,
 }
 
@@ -277,7 +277,7 @@ impl<'r, 'a> Walk<'r, 'a> {
         Cost { looks, ..old } + Cost::of_deleting(held, held_bytes)
     }
 
-    /// Returns what the earlier puts of its txn add to a range.
+    /// Returns the cost that the txn's earlier puts add to one of its ranges.
     fn own_puts(&mut self, request: &RangeRequest) -> Cost {
         if self.puts.is_empty() || request.count_only {
             return Cost::default();
@@ -344,8 +344,8 @@ impl<'r, 'a> Walk<'r, 'a> {
         walked.unwrap_or(bound).or(counted)
     }
 
-    /// Follows the plan in the index, unless the steps run out. With a limit, the longest rows
-    /// count: any of them may come first in the order.
+    /// Estimates a range by walking the index; `None` if the steps run out. With a limit, the
+    /// longest rows count, because any of them may come first in the sort order.
     fn walk(
         &mut self,
         plan: &Plan<'_>,

@@ -3,41 +3,41 @@
 use std::cell::RefCell;
 use std::ops::Add;
 
-// Work, in units of writing one byte: a few nanoseconds.
-/// A call with its command.
+// Prices of work. The unit is the work of writing one byte: a few nanoseconds.
+/// The fixed price of a call and its command.
 pub(super) const COMMAND: usize = 2 << 10;
-/// A key that is put or deleted.
+/// The price of putting or deleting one key.
 const WRITE: usize = 512;
-/// A key that is looked at in the index.
+/// The price of visiting one key in the index.
 const LOOK: usize = 16;
-/// A row that is read, and the bytes of rows that count as one unit.
+/// The price of reading one row. Every `READ_BYTES` bytes of the row cost one more unit.
 const READ: usize = 256;
 const READ_BYTES: usize = 4;
 
 // Memory until an entry is applied, in bytes.
-/// A deleted key: its event, and its row in the batch and the memtable.
+/// The memory for one deleted key, in bytes: its event, and its row in the batch and the memtable.
 pub(crate) const DELETED_KEY_BYTES: usize = 600;
-/// The copies of each byte that the applier writes.
+/// The number of copies in memory of each byte that the applier writes.
 pub(crate) const WRITTEN_COPIES: usize = 5;
 
-/// Work and memory.
+/// The work and the memory that a request needs, as counts of keys, rows and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// Keys that are looked at, in the index or in the history.
+    /// The number of keys visited, in the index or in the history.
     pub looks: usize,
-    /// Rows that are read.
+    /// The number of rows read.
     pub reads: usize,
-    /// Their bytes.
+    /// The bytes of the rows read.
     pub read_bytes: usize,
-    /// Keys that are put or deleted.
+    /// The number of keys put or deleted.
     pub writes: usize,
     /// The bytes of the rows that are put.
     pub written_bytes: usize,
-    /// Keys that are in memory for the response.
+    /// The number of keys held in memory for the response.
     pub held: usize,
-    /// Their bytes.
+    /// The bytes of the keys and values held in memory for the response.
     pub held_bytes: usize,
-    /// The memory of the applier for rows whose bytes are not in the request.
+    /// The applier's memory, in bytes, for rows whose bytes are not in the request.
     pub applier_bytes: usize,
 }
 
@@ -47,13 +47,13 @@ thread_local! {
 }
 
 impl Cost {
-    /// Returns the work of a command.
+    /// Returns a command's total work as one number, in units of writing one byte.
     pub(crate) fn price(self) -> usize {
         let reading = LOOK * self.looks + READ * self.reads + self.read_bytes / READ_BYTES;
         COMMAND + reading + WRITE * self.writes + self.written_bytes
     }
 
-    /// Returns the keys that are looked at or written.
+    /// Returns the number of keys visited or written.
     pub(crate) fn keys(self) -> usize {
         self.looks + self.writes
     }
@@ -68,19 +68,20 @@ impl Cost {
         Cost::done().zip(before, usize::saturating_sub)
     }
 
-    /// Counts work of this thread.
+    /// Adds to this thread's work counters.
     pub(in crate::store) fn count(add: impl FnOnce(&mut Cost)) {
         DONE.with_borrow_mut(add);
     }
 
-    /// Runs a preparation, whose keys count when the real work looks at them.
+    /// Runs `work` without counting it. For a preparatory pass, whose keys the real work counts
+    /// later.
     pub(in crate::store) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
         let (before, result) = (Cost::done(), work());
         DONE.set(before);
         result
     }
 
-    /// Returns the larger of each part, for two branches of which one runs.
+    /// Returns the field-wise maximum of two costs, for two branches of which only one runs.
     pub(super) fn or(self, other: Cost) -> Cost {
         self.zip(other, usize::max)
     }

@@ -1,4 +1,4 @@
-//! [`Weight`]: the estimate of a response as programs get it; and the memory of the index.
+//! [`Weight`]: the public estimate of a response's size. Also estimates the memory of the index.
 
 use super::estimate::Operation;
 use super::prices::Cost;
@@ -7,50 +7,52 @@ use crate::store::schema::{ROW_BYTES, Version};
 use kat_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
 use kat_proto::ids::LeaseId;
 
-/// The memory of a key that has a lease or older versions, besides those.
+/// The extra index memory of a key that has a lease or older versions, without those versions.
 const RARE_BYTES: usize = 32;
-/// So that one key with a long history cannot distort a sample.
+/// The most old versions counted for a sampled key, so that one long history cannot distort a
+/// sample.
 const SAMPLED_VERSIONS_MAX: usize = 64;
 
-/// Keys, and the bytes of their rows.
+/// The estimated size of a response, in keys and bytes, and the keys visited to produce it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Weight {
-    /// Keys that are in memory for the answer.
+    /// The number of keys held in memory for the response.
     pub keys: usize,
-    /// Bytes of their rows.
+    /// The bytes of the rows held in memory for the response.
     pub bytes: usize,
-    /// Keys that are looked at, whether they are answered or not.
+    /// The number of keys visited, whether or not they are in the response.
     pub looks: usize,
 }
 
 impl Weight {
-    /// No bound.
+    /// A limit that no request reaches.
     pub const MAX: Weight = Weight { keys: usize::MAX, bytes: usize::MAX, looks: usize::MAX };
 
-    /// Whether any part is at its bound or beyond.
+    /// Returns whether any field is at or above its limit in `max`.
     pub fn reaches(self, max: Weight) -> bool {
         self.keys >= max.keys || self.bytes >= max.bytes || self.looks >= max.looks
     }
 }
 
 impl Reader {
-    /// Weighs a range, up to a bound. One that is refused weighs nothing.
+    /// Estimates the size of a range's response, up to the limit `max`. A range whose revision is
+    /// unreadable weighs nothing.
     pub fn weigh_range(&self, request: &RangeRequest, max: Weight) -> Weight {
         let weigh = |_| self.weigh(Operation::Range(request), max);
         self.view(request.revision).map(weigh).unwrap_or_default()
     }
 
-    /// Weighs a deletion that returns the deleted keys, up to a bound.
+    /// Estimates the size of the response to a deletion with `prev_kv`, up to the limit `max`.
     pub fn weigh_deletion(&self, request: &DeleteRangeRequest, max: Weight) -> Weight {
         self.weigh(Operation::Delete(request), max)
     }
 
-    /// Weighs the heavier branch of a txn, up to a bound.
+    /// Estimates the response size of a txn's heavier branch, up to the limit `max`.
     pub fn weigh_txn(&self, request: &TxnRequest, max: Weight) -> Weight {
         self.weigh(Operation::Txn(request), max)
     }
 
-    /// Weighs the keys of a lease; there are none if it does not exist.
+    /// Returns the number and size of a lease's keys; zero if the lease does not exist.
     pub fn weigh_lease(&self, id: LeaseId) -> Weight {
         let (keys, bytes) = self.shared().state.read().leases.size(id);
         Weight { keys, bytes, looks: keys }

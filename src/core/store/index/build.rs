@@ -1,4 +1,4 @@
-//! Makes a tree of sorted entries, node by node, without a search.
+//! Bulk-loads a tree from sorted entries, node by node, without any search.
 //!
 //! A [`Builder`] packs ascending entries into the leaves of a [`Run`]. Runs are merged, and the
 //! last one gets the branches of a [`Tree`].
@@ -10,13 +10,13 @@ use super::{
     BRANCH_MAX, Branch, Key, LEAF_MAX, Leaf, Node, SortedKeys, Stamped, Tree, common_length,
 };
 
-/// Leaves in ascending order, none of them empty.
+/// A sorted run of entries, packed into non-empty leaves.
 pub(in crate::store::index) struct Run<V> {
     leaves: Vec<Leaf<V>>,
     len: usize,
 }
 
-/// A run that is being made.
+/// A builder that packs ascending entries into a run.
 pub(in crate::store::index) struct Builder<V> {
     run: Run<V>,
     /// The entries of the next leaf: all keys in one buffer, and where each begins and ends.
@@ -34,7 +34,7 @@ impl<V> Default for Builder<V> {
 }
 
 impl<V> Builder<V> {
-    /// Adds an entry whose key is greater than all before.
+    /// Adds an entry. Its key must be greater than all earlier keys.
     pub(in crate::store::index) fn push(&mut self, key: &[u8], value: V, marked: bool) {
         if self.values.len() == LEAF_MAX {
             self.end_leaf();
@@ -48,7 +48,7 @@ impl<V> Builder<V> {
         self.values.push(value);
     }
 
-    /// Returns the last value, if it has this key.
+    /// Returns the value of the last added entry, if that entry's key is `key`.
     pub(in crate::store::index) fn last_of(&mut self, key: &[u8]) -> Option<&mut V> {
         let (start, _) = self.bounds.last()?;
         self.values.last_mut().filter(|_| self.bytes[*start..] == *key)
@@ -85,7 +85,7 @@ impl<V> Builder<V> {
     }
 }
 
-/// A run that is being merged. It frees each leaf that it has passed.
+/// A cursor over one input run of a merge. It frees each leaf that it has passed.
 struct Source<V> {
     leaves: std::vec::IntoIter<Leaf<V>>,
     keys: SortedKeys,
@@ -99,7 +99,7 @@ impl<V> Source<V> {
         Source { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
     }
 
-    /// Copies the next key into a buffer; false at the end.
+    /// Copies the next key into `key`. Returns false at the end of the run.
     fn peek(&self, key: &mut Vec<u8>) -> bool {
         match (self.values.len(), self.leaves.as_slice()) {
             (0, []) => return false,
@@ -116,7 +116,7 @@ impl<V> Source<V> {
         is_below.then(|| self.leaves.next())?
     }
 
-    /// Takes the next entry, which [`Source::peek`] has seen.
+    /// Takes the value and the mark of the next entry, which [`Source::peek`] has seen.
     fn take(&mut self) -> (V, bool) {
         if self.values.len() == 0 {
             let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
@@ -133,8 +133,8 @@ impl<V: Stamped> Run<V> {
         self.len
     }
 
-    /// Merges runs. `combine` adds the value of a later run to that of an earlier one with the
-    /// same key, and returns the mark of the result.
+    /// Merges sorted runs into one. For a key in two runs, `combine` adds the later run's value to
+    /// the earlier run's value, and returns the mark of the result.
     pub(in crate::store::index) fn merge(
         runs: Vec<Run<V>>,
         combine: impl Fn(&mut V, V) -> bool,
@@ -183,7 +183,7 @@ impl<V: Stamped> Run<V> {
         first.into_iter().chain(last).map(Key::to_vec)
     }
 
-    /// Returns the first key of every so many leaves.
+    /// Returns the first key of one leaf in `every`, as a sample of the run's keys.
     pub(in crate::store::index) fn sample(&self, every: usize) -> impl Iterator<Item = Vec<u8>> {
         self.leaves.iter().step_by(every).map(|leaf| leaf.keys.get(0).to_vec())
     }
@@ -201,7 +201,7 @@ impl<V: Stamped> Run<V> {
         Run { leaves, len }
     }
 
-    /// Puts branches above the leaves.
+    /// Turns the run into a tree, by building the branches above its leaves.
     pub(in crate::store::index) fn into_tree(self) -> Tree<V> {
         if self.leaves.is_empty() {
             return Tree::new();
@@ -213,15 +213,15 @@ impl<V: Stamped> Run<V> {
     }
 }
 
-/// Returns the first bytes as a number. A smaller number means smaller bytes.
+/// Returns the first 16 bytes of `suffix` as a number, which sorts as those bytes do.
 fn head(suffix: &[u8]) -> u128 {
     let (mut bytes, length) = ([0; 16], suffix.len().min(16));
     bytes[..length].copy_from_slice(&suffix[..length]);
     u128::from_be_bytes(bytes)
 }
 
-/// Returns the root above nodes in order, each with the separator before it: as few branches as
-/// hold them, and equally many nodes below each.
+/// Builds the branches above sorted nodes, each given with the separator before it, and returns the
+/// root. Each level has as few branches as possible, evenly filled.
 fn above<V: Stamped>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
     while nodes.len() > 1 {
         let (len, branches) = (nodes.len(), nodes.len().div_ceil(BRANCH_MAX));

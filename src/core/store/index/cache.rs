@@ -9,21 +9,22 @@ use bytes::Bytes;
 
 use crate::store::schema::Version;
 
-/// What a slot counts beside its row. Empty slots count too, so that the ring is bounded.
+/// The memory of a slot without its row. Empty slots count too, so that the ring is bounded.
 const SLOT_BYTES: usize = size_of::<Slot>();
 
-/// Slots that one change evicts, because the applier holds a lock meanwhile. It is more than the
-/// change adds, so that the cache shrinks to a lower limit in the course of the next changes.
+/// The base number of slots that one insertion may evict, kept small because the applier holds a
+/// lock meanwhile. It exceeds the one slot added, so the cache gradually shrinks to a lower limit.
 const EVICTIONS: usize = 4;
-/// One more for each so many bytes of the change's own row, so that long rows find room among
-/// short ones.
+/// An insertion may evict one more slot per this many bytes of its row, so that long rows find room
+/// among short ones.
 const EVICTION_BYTES: usize = 32;
 
-/// The number of a slot. Numbers repeat after 2³² rows, so a slot also knows its version.
+/// The number of a cache slot. Numbers repeat after 2³² rows, so a slot also records its version.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Ticket(u32);
 
-/// It may exceed the limit of a change for a while, but never `bytes_max` by more than an eighth.
+/// A FIFO cache of recent rows. It may exceed the limit passed to `put` for a while, but never
+/// exceeds `bytes_max` by more than an eighth.
 pub(super) struct Cache {
     slots: VecDeque<Slot>,
     /// The ticket of the first slot.
@@ -47,18 +48,19 @@ impl Cache {
         self.slots.get(at).is_some_and(|slot| slot.version == version).then_some(at)
     }
 
-    /// Returns the row of a version, if it is still here.
+    /// Returns the row of a version, if it is still cached.
     pub(super) fn get(&self, ticket: Ticket, version: Version) -> Option<&Bytes> {
         self.slots[self.position(ticket, version)?].row.as_ref()
     }
 
-    /// Removes and returns the row of a version, if it is still here.
+    /// Removes and returns the row of a version, if it is still cached.
     pub(super) fn take(&mut self, ticket: Ticket, version: Version) -> Option<Bytes> {
         let at = self.position(ticket, version)?;
         self.slots[at].row.take().inspect(|row| self.bytes -= row.len())
     }
 
-    /// Evicts a few rows while the cache exceeds `limit`, and adds one if there is room.
+    /// Evicts a few rows while the cache exceeds `limit` bytes, and adds `row` if there is room.
+    /// Returns the ticket with which to look the row up.
     pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> Ticket {
         let bytes = SLOT_BYTES + row.len();
         if bytes > self.bytes_max {

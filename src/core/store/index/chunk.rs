@@ -8,9 +8,9 @@ use crate::store::body::Body;
 use crate::store::rows::stored::Stored;
 use crate::store::schema::Version;
 
-/// Bytes of the keys of a chunk.
+/// The total length of keys at which a chunk is full, in bytes.
 const KEY_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a key that one pass of the sort compares.
+/// The number of bytes of each key that one pass of the sort compares.
 const DIGIT_BYTES: usize = 15;
 
 #[derive(Default)]
@@ -18,25 +18,26 @@ pub(super) struct Chunk {
     rows: Vec<Row>,
     /// The keys of all rows, one after the other.
     keys: Vec<u8>,
-    /// For each row, a part of its key, and its position.
+    /// The sort order: for each row, the part of its key that is being compared, and the row's
+    /// position.
     order: Vec<((u64, u64), usize)>,
 }
 
-/// What the index keeps of a row, and where its key is in the buffer.
+/// The fields of a row that the index needs, and the position of its key in the chunk's buffer.
 struct Row {
     version: Version,
     head: Head,
     key: std::ops::Range<usize>,
 }
 
-/// The index of a chunk.
+/// The index entries of one chunk of rows, sorted by key.
 pub(super) struct Sorted {
     /// The revision of the first row.
     pub(super) first: i64,
     pub(super) run: Run<KeyIndex>,
-    /// About how many of its keys may have rows in other chunks.
+    /// The approximate number of the chunk's keys that may also have rows in other chunks.
     pub(super) repeats: usize,
-    /// The most memory that an average entry takes.
+    /// An upper bound for the memory of an average entry, in bytes.
     pub(super) entry_bytes: usize,
 }
 
@@ -103,8 +104,8 @@ impl Chunk {
     }
 }
 
-/// Returns the first bytes of a suffix as a number, and in its last byte their length, or one more
-/// if the suffix is longer.
+/// Returns the first `DIGIT_BYTES` of a suffix as a sortable number. The number's last byte is the
+/// suffix's length, capped at `DIGIT_BYTES + 1`.
 fn digit(suffix: &[u8]) -> (u64, u64) {
     let (mut halves, length) = ([[0; 8]; 2], suffix.len().min(DIGIT_BYTES));
     let bytes = halves.as_flattened_mut();

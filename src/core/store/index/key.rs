@@ -1,20 +1,19 @@
-//! [`KeyIndex`]: what is kept in memory of one key.
+//! [`KeyIndex`]: the in-memory index entry of one key.
 //!
-//! The newest version is kept apart from the older ones, because nearly every
-//! question is about it: a put writes it, a read at the newest revision finds all
-//! it needs here, and most keys have no other.
+//! The newest version is kept apart from the older ones, because nearly every access is to that
+//! version: a put writes it, a read at the newest revision needs no other, and most keys have no
+//! other.
 
 use super::cache::Ticket;
 use super::tree::{Held, Stamped};
 use crate::store::schema::{ROW_BYTES, Version};
 
-/// A key: its versions, and what the newest one says.
+/// The index entry of a key: the revisions of its versions, and the metadata of the newest version.
 ///
 /// - `older` ascends, and all of it is older than the newest version.
 /// - A key whose newest version is a deletion has no body, no lease, and zero
 ///   for `create_revision` and `version`.
-/// - There is one for every key there is, so no byte of it is wasted: what only
-///   few keys have is stored apart.
+/// - Every key has an entry, so the struct is kept small: fields that few keys need are boxed.
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
     newest: Row,
@@ -22,28 +21,29 @@ pub(crate) struct KeyIndex {
     pub(crate) version: i64,
     /// The bytes of the older versions, or `u32::MAX` if they have to be added up.
     older_bytes: u32,
-    /// Finds the row of the newest version, while the cache has it.
+    /// The cache slot of the newest version's row, valid until the row is evicted.
     pub(crate) ticket: Ticket,
     rare: Option<Box<Rare>>,
 }
 
-/// What most keys do without.
+/// The fields that most keys do not need: a lease, and older versions.
 #[derive(Debug, Default)]
 struct Rare {
     lease: i64,
     older: Vec<Row>,
 }
 
-/// A version and the length of its row, in the memory of a [`Version`].
+/// A version and the length of its row, packed into the size of a [`Version`].
 #[derive(Clone, Copy, Debug)]
 struct Row {
     main: i64,
     sub: u32,
-    /// The length, and [`DELETED`].
+    /// The row's length in bytes, combined with the flag [`DELETED`].
     bits: u32,
 }
 
-/// No row is as long as this bit says: a message is shorter than 2 GiB.
+/// The bit of `Row::bits` that marks a deletion. No length needs it: a message is shorter than 2
+/// GiB.
 const DELETED: u32 = 1 << 31;
 
 impl Row {
@@ -55,7 +55,7 @@ impl Row {
         Version { main: self.main, sub: self.sub, deleted: self.bits & DELETED != 0 }
     }
 
-    /// Returns the bytes that the row takes of the quota.
+    /// Returns the bytes that the row counts against the quota.
     fn bytes(self) -> i64 {
         ROW_BYTES as i64 + i64::from(self.bits & !DELETED)
     }
@@ -72,19 +72,20 @@ fn saturated(bytes: i64) -> u32 {
 /// What a purge does with a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Reads find it.
+    /// The row stays, because reads at the compact revision need it.
     Survives,
-    /// Only older lists, or watchers that start at the compaction, find it. HashKV omits it.
+    /// The row stays only for unfinished range responses at older revisions, or for watchers that
+    /// start at the compact revision. HashKV omits it.
     Retained,
-    /// It is removed.
+    /// The row is deleted.
     Goes,
 }
 
-/// What becomes of a key when a version is behind it.
+/// The result of removing a key's compacted versions from its index entry.
 pub(crate) enum Trimmed {
-    /// Some of it stays, with so many bytes less.
+    /// Some versions stay. The field is the number of bytes freed.
     Kept(i64),
-    /// Nothing is of use any more. The index is unchanged, and the caller removes it.
+    /// No version is needed any more. The entry is unchanged, and the caller must remove it.
     Gone,
 }
 
@@ -104,7 +105,7 @@ impl Stamped for KeyIndex {
 }
 
 impl KeyIndex {
-    /// A key of one version.
+    /// Creates the entry of a key that has one version.
     pub(crate) fn new(latest: Version) -> KeyIndex {
         KeyIndex {
             newest: Row::new(latest, 0),
@@ -137,7 +138,7 @@ impl KeyIndex {
         self.newest = Row::new(self.latest(), len);
     }
 
-    /// The bytes of the newest version, unless that is a deletion.
+    /// Returns the quota bytes of the newest version, or 0 if that version is a deletion.
     pub(crate) fn live_bytes(&self) -> i64 {
         if self.is_alive() { self.newest.bytes() } else { 0 }
     }
@@ -164,7 +165,7 @@ impl KeyIndex {
         self.rare.as_ref().map_or(&[], |rare| &rare.older)
     }
 
-    /// Takes a newer version.
+    /// Adds a version, which must be newer than all existing versions.
     pub(crate) fn push(&mut self, version: Version) {
         let latest = self.latest();
         assert!(latest < version, "versions ascend");
@@ -178,7 +179,7 @@ impl KeyIndex {
         self.newest = Row::new(version, 0);
     }
 
-    /// Takes all versions of another index of the same key, none of which this one has.
+    /// Merges another entry of the same key into this one. The entries must share no version.
     pub(crate) fn merge(&mut self, mut other: KeyIndex) {
         if self.latest() < other.latest() {
             std::mem::swap(self, &mut other);
@@ -201,19 +202,19 @@ impl KeyIndex {
         *older = versions;
     }
 
-    /// Lets go of what holds nothing.
+    /// Frees the boxed fields if the key has neither a lease nor older versions.
     fn tidy(&mut self) {
         if self.rare.as_ref().is_some_and(|rare| rare.lease == 0 && rare.older.is_empty()) {
             self.rare = None;
         }
     }
 
-    /// Whether the newest version is no deletion.
+    /// Returns whether the key exists: its newest version is not a deletion.
     pub(crate) fn is_alive(&self) -> bool {
         !self.latest().deleted
     }
 
-    /// The newest version at a revision, deletions included.
+    /// Returns the newest version at or before revision `at`, which may be a deletion.
     pub(crate) fn newest(&self, at: i64) -> Option<Version> {
         if self.newest.main <= at {
             return Some(self.latest());
@@ -223,21 +224,22 @@ impl KeyIndex {
         older[..count].last().map(|row| row.version())
     }
 
-    /// The version that a read at a revision finds.
+    /// Returns the version that a read at revision `at` sees; `None` if the key does not exist
+    /// then.
     pub(crate) fn visible(&self, at: i64) -> Option<Version> {
         self.newest(at).filter(|version| !version.deleted)
     }
 
-    /// The version at or below a compaction that survives it: a deletion does
-    /// only at exactly that revision, so that a watcher which begins there is
-    /// told of it.
+    /// Returns the version at or below the compact revision that survives the compaction. A
+    /// deletion survives only at exactly that revision, so that a watcher which starts there gets
+    /// its event.
     pub(crate) fn survivor(&self, compacted: i64) -> Option<Version> {
         self.newest(compacted).filter(|version| !version.deleted || version.main == compacted)
     }
 
-    /// The versions at or below a compaction that stay if lists still read at
-    /// older revisions: those that they find, the survivor, and the deletions
-    /// without which a later read would find a version that is older.
+    /// Returns the versions at or below the compact revision that stay while range responses still
+    /// read at the older revisions `listed`. These are the versions that the responses see, the
+    /// survivor, and the deletions without which a later read would see an older version.
     fn retained(&self, compacted: i64, listed: &[i64]) -> Vec<Version> {
         let mut retained = Vec::new();
         for at in listed.iter().chain([&compacted]) {
@@ -250,8 +252,9 @@ impl KeyIndex {
         retained
     }
 
-    /// Whether a version at or below a compaction stays, likewise. All versions of the compaction's
-    /// own revision stay: a txn may change a key twice, and a watcher gets both events.
+    /// Returns whether a version at or below the compact revision stays; see `retained`. All
+    /// versions of the compact revision stay: a txn may change a key twice, and a watcher gets both
+    /// events.
     pub(crate) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
         match listed {
             _ if version.main == compacted => true,
@@ -260,7 +263,8 @@ impl KeyIndex {
         }
     }
 
-    /// Forgets what a compaction has made unreadable, but for what lists read.
+    /// Removes the compacted versions, except those that reads at the revisions `listed` still
+    /// need.
     pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> Trimmed {
         let (survivor, several);
         let mut retained = if listed.is_empty() {
@@ -292,7 +296,7 @@ impl KeyIndex {
         Trimmed::Kept(freed)
     }
 
-    /// The versions from a revision on.
+    /// Returns the versions at or after revision `from`, the oldest first.
     pub(crate) fn since(&self, from: i64) -> impl DoubleEndedIterator<Item = Version> {
         let older = self.older();
         let first = older.partition_point(|version| version.main < from);
@@ -305,7 +309,7 @@ impl KeyIndex {
 mod tests {
     use super::*;
 
-    /// Live versions are positive, deletions negative.
+    /// Builds an entry from revisions: positive ones are puts, and negative ones are deletions.
     fn key(versions: &[i64]) -> KeyIndex {
         let mut versions = versions.iter().map(|revision| Version {
             main: revision.abs(),
@@ -377,9 +381,8 @@ mod tests {
         assert_eq!(left(&[2, -4], 5), [0; 0]);
     }
 
-    /// All histories of six revisions, under all sets of lists: each list finds
-    /// what it found, reads from the compaction on too, and no more is kept than
-    /// that takes.
+    /// Tries all histories of six revisions with all sets of pinned revisions. Reads at the pinned
+    /// revisions and from the compaction on are unchanged, and no unneeded version is kept.
     #[test]
     fn a_compaction_leaves_what_lists_still_read() {
         for history in 0..3_i64.pow(6) {

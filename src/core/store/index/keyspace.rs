@@ -1,9 +1,7 @@
-//! [`Keyspace`]: the index of all keys, and the newest values as far as they
-//! fit.
+//! [`Keyspace`]: the index of all keys, with a cache of the newest values.
 //!
-//! It is the only place that knows which versions of a key there are; the rows
-//! themselves are in the engine. A reader asks for versions at a revision, and
-//! gets the bodies that happen to be in memory along with them.
+//! Only the index knows which versions each key has; the rows themselves are in the engine. A
+//! reader looks up the versions at a revision, and also gets those rows that are in the cache.
 
 use std::ops::ControlFlow;
 
@@ -20,51 +18,51 @@ use crate::store::rows::stored::SplitBytes;
 use crate::store::schema::{ROW_BYTES, Version, signed};
 use kat_proto::mvccpb::KeyValue;
 
-/// Keys looked at under one lock.
+/// The most keys that a read visits while it holds the lock once.
 pub(crate) const SLICE_KEYS_MAX: usize = 1024;
-/// Bytes of keys that are copied under one lock.
+/// The most bytes of keys that a read copies while it holds the lock once.
 const SLICE_KEY_BYTES_MAX: usize = 256 << 10;
 
-/// What the cache may take in any case. Beyond, it takes a quarter of what the
-/// rows take, as far as the store's options let it.
+/// The least size that the cache aims for. Above it, the cache may use a quarter of the rows' total
+/// size, up to the limit in the store's options.
 const CACHE_BYTES_MIN: usize = 8 << 20;
 
 /// All keys, with their versions.
 ///
-/// - `flips` are the creations and deletions since the last entry that readers
-///   see, ascending, so that the tree's count can be corrected to what it was
-///   then.
+/// - `flips` are the creations and deletions since the last published entry, in ascending order.
+///   They correct the tree's count of live keys to the count that readers see.
 pub(crate) struct Keyspace {
     tree: Tree<KeyIndex>,
     /// The revision of the newest version.
     pub(crate) revision: i64,
     flips: Vec<Flip>,
-    /// Whether some were dropped, so that only a walk can count.
+    /// Whether some `flips` were dropped to save memory, so that counting keys needs a scan.
     pub(crate) lacks_flips: bool,
     cache: Cache,
     bytes: usize,
-    /// The part of those bytes that is in split rows.
+    /// The part of `bytes` that is in split rows, before and after compression.
     pub(in crate::store) split: SplitBytes,
 }
 
-/// A key that was created or deleted.
+/// The creation or deletion of a key in an entry that is not published yet.
 pub(crate) struct Flip {
     main: i64,
     key: Bytes,
     is_alive: bool,
 }
 
-/// What a read wants to know besides versions: each costs a look at memory that
-/// is far away.
+/// Whether a read of the index also needs the keys and the cached rows. Each costs an extra,
+/// uncached memory access.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Wants {
     pub(crate) keys: bool,
     pub(crate) bodies: bool,
 }
 
-/// A version that a read found, and what memory knows of it, if that is wanted.
+/// A key's version that a read found in the index, with its metadata and row if those are in
+/// memory.
 pub(crate) struct Pick {
-    /// Empty if it is not wanted.
+    /// The key; empty if the read did not ask for keys.
     pub(crate) key: Bytes,
     pub(crate) version: Version,
     pub(crate) head: Option<Head>,
@@ -72,7 +70,7 @@ pub(crate) struct Pick {
     pub(crate) row_len: u32,
 }
 
-/// What the index knows of a version that is the newest of its key.
+/// The metadata that the index keeps for the newest version of a key.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Head {
     pub(crate) create_revision: i64,
@@ -81,20 +79,20 @@ pub(crate) struct Head {
     pub(crate) row_len: u32,
 }
 
-/// What a put did.
+/// The result of a put in the index: the new version, its encoded row, and the previous state.
 pub(crate) struct Written {
     pub(crate) kv: KeyValue,
     pub(crate) body: Bytes,
     pub(crate) previous: Previous,
-    /// The lease that the key had.
+    /// The lease that the key had before the put, or 0.
     pub(crate) lease: i64,
 }
 
-/// What a key was before a change.
+/// A key's state before a change.
 struct Past {
     previous: Previous,
     lease: i64,
-    /// Whether it was alive before or after, and not both.
+    /// Whether the change created or deleted the key.
     flips: bool,
 }
 
@@ -113,36 +111,37 @@ impl Keyspace {
         }
     }
 
-    /// Bytes of all rows.
+    /// Returns the bytes that all rows count against the quota, including history.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The tree of all keys, for its sums. They include the entry that is being applied.
+    /// Returns the tree of all keys, for its sums. The sums include the entry that is being
+    /// applied.
     pub(crate) fn tree(&self) -> &Tree<KeyIndex> {
         &self.tree
     }
 
-    /// Readers now see everything. The caller drops what was counted until here
-    /// once it has released the lock: an entry may delete any number of keys.
+    /// Takes the recorded creations and deletions, once their entry is published. The caller drops
+    /// them after it has released the lock: an entry may delete any number of keys.
     #[must_use]
     pub(crate) fn settle(&mut self) -> Vec<Flip> {
         self.lacks_flips = false;
         std::mem::take(&mut self.flips)
     }
 
-    /// Frees the flips of an entry that is too large for them.
+    /// Frees the recorded creations and deletions of an entry that has too many to keep in memory.
     pub(crate) fn drop_flips(&mut self) {
         self.lacks_flips = true;
         self.flips.clear();
     }
 
-    /// Takes the index of the rows that the engine holds, and the bytes of those rows.
+    /// Installs the tree that was built from the engine's rows, and the total bytes of those rows.
     pub(super) fn load(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
         (self.tree, self.bytes) = (tree, bytes);
     }
 
-    /// Writes a key.
+    /// Adds a new version of a key to the index and the cache. The caller writes the row.
     pub(crate) fn put(
         &mut self,
         version: Version,
@@ -185,7 +184,7 @@ impl Keyspace {
         Written { kv, body, previous: past.previous, lease: past.lease }
     }
 
-    /// Deletes a key that lives: what it held, and its lease.
+    /// Deletes a live key. Returns its previous state, and the lease that it had.
     pub(crate) fn delete(&mut self, version: Version, key: &Bytes) -> (Previous, i64) {
         let row = body::tombstone_len(key);
         let past = self.tree.update(key, |index| {
@@ -212,7 +211,7 @@ impl Keyspace {
         }
     }
 
-    /// Keeps a body that a reader had to fetch.
+    /// Caches a row that was fetched from the engine, if it is still the key's newest version.
     pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: &Bytes) {
         let limit = self.cache_bytes_max();
         let Some(index) = self.tree.get_mut(key) else { return };
@@ -221,7 +220,7 @@ impl Keyspace {
         }
     }
 
-    /// What the cache should take.
+    /// Returns the size that the cache should have, in bytes.
     pub(crate) fn cache_bytes_max(&self) -> usize {
         (self.bytes / 4).max(CACHE_BYTES_MIN).min(self.cache.bytes_max)
     }
@@ -231,13 +230,13 @@ impl Keyspace {
         self.cache.get(index.ticket, index.latest()).cloned()
     }
 
-    /// What is known of a key.
+    /// Returns the index entry of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
         self.tree.get(key)
     }
 
-    /// What a key holds at a revision, or that it holds nothing; `None` if the
-    /// engine must be asked.
+    /// Returns a key's row at revision `at` from the cache. `Some(None)` means that the key does
+    /// not exist; `None` means that the row must be read from the engine.
     pub(crate) fn in_memory(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
         let Some(index) = self.tree.get(key) else { return Some(None) };
         match index.visible(at) {
@@ -247,14 +246,15 @@ impl Keyspace {
         }
     }
 
-    /// One version of a key, which the caller knows by name.
+    /// Looks up the version of `key` at revision `at`. The result's `key` field stays empty.
     pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
         let index = self.tree.get(key)?;
         let version = index.visible(at)?;
         Some(Pick::new(Bytes::new(), index, version, Some(&self.cache)))
     }
 
-    /// The keys from one on, at a revision, up to a number of keys or bytes; and where to go on.
+    /// Returns the next live keys of a range at revision `at`, within limits on keys and row bytes.
+    /// Also returns the key at which to continue, or `None` at the end of the range.
     pub(crate) fn slice(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
@@ -282,8 +282,8 @@ impl Keyspace {
         (picks, next)
     }
 
-    /// Adds the versions that a range's keys had from revision `since` until before
-    /// `end`, key by key, and stops when there are `max`. Returns where to go on.
+    /// Appends the versions that a range's keys had from revision `since` until before `end`, key
+    /// by key, until there are `max`. Returns the key at which to continue, or `None` at the end.
     pub(crate) fn versions(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
@@ -304,8 +304,8 @@ impl Keyspace {
         walk.break_value()
     }
 
-    /// How many keys live in a range at a revision that is no older than what
-    /// readers see.
+    /// Counts the live keys of a range at revision `at`, which must not be older than the published
+    /// revision.
     pub(crate) fn count(&self, range: &KeyRange, at: i64) -> i64 {
         let mut count = signed(self.tree.count(&range.from, range.to.as_deref()) as u64);
         let seen = self.flips.partition_point(|flip| flip.main <= at);
@@ -315,14 +315,14 @@ impl Keyspace {
         count
     }
 
-    /// Keys alive.
+    /// Returns the number of live keys.
     pub(crate) fn len(&self) -> usize {
         self.tree.count(&[], None)
     }
 
-    /// A row at or below a compaction: what becomes of it, while lists still read
-    /// at some older revisions. The first such row of a key that goes takes all
-    /// of them out of the index.
+    /// Decides whether a purge up to revision `to` deletes a row, while range responses still read
+    /// at the revisions `listed`. A key's first deleted row removes all its purged versions from
+    /// the index.
     pub(crate) fn purge(
         &mut self,
         version: Version,
@@ -354,7 +354,7 @@ impl Keyspace {
 }
 
 impl Pick {
-    /// Takes the body from a cache, if it is wanted.
+    /// Creates a pick of `version`. If `cache` is given and has the row, the pick includes the row.
     fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> Pick {
         if index.latest() != version {
             let row_len = index.old_row_len(version);
@@ -377,7 +377,7 @@ impl Pick {
 }
 
 impl KeyIndex {
-    /// Says what the newest version holds.
+    /// Sets the metadata of the newest version.
     pub(crate) fn fill(&mut self, head: Head) {
         self.set_row_len(head.row_len);
         self.create_revision = head.create_revision;
@@ -385,10 +385,10 @@ impl KeyIndex {
         self.set_lease(head.lease);
     }
 
-    /// Adds a version, and takes the row of the one before out of the cache.
+    /// Adds a version, and removes the previous version's row from the cache.
     fn overwrite(&mut self, version: Version, cache: &mut Cache) -> Past {
         let (was_alive, lease) = (self.is_alive(), self.lease());
-        // What a transaction changes twice had, before it, what it had before the first time.
+        // If a txn changes a key twice, the previous version is the one from before the txn.
         let is_first = self.latest().main < version.main;
         let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
         let previous = match cache.take(self.ticket, self.latest()) {
@@ -406,7 +406,7 @@ fn head(kv: &KeyValue, row: &[u8]) -> Head {
     Head { create_revision, version, lease, row_len: row_len(row.len()) }
 }
 
-/// A row came in one message, and those are shorter than that.
+/// Converts a row's length to `u32`. A row arrived in one gRPC message, so the length always fits.
 pub(crate) fn row_len(len: usize) -> u32 {
     u32::try_from(len).expect("a row fits into a message")
 }

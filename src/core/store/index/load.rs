@@ -1,7 +1,7 @@
 //! [`load`]: builds the index from the rows of a store that is opened.
 //!
-//! Rows are in the order of their revisions, and a search in a large index waits for memory several
-//! times. So no key is searched: the rows are sorted in chunks, and the chunks are merged.
+//! Rows are in the order of their revisions, and each search in a large index has several CPU cache
+//! misses. So no key is searched: the rows are sorted in chunks, and the chunks are merged.
 //!
 //! ```text
 //!  revisions ─┬─ part ── chunks, each sorted ── runs ─┬─ merge ── tree
@@ -33,25 +33,26 @@ use crate::store::schema::{REVISIONS, ROW_BYTES, Version, revision_start};
 /// Runs a worker on one or more threads at once, and returns when all have ended.
 pub(crate) type Workers = fn(&(dyn Fn() + Sync));
 
-/// How the work is divided.
+/// The sizes of the units into which the loading of the index is divided.
 #[derive(Clone, Copy)]
 struct Sizes {
-    /// Bytes on disk for each part.
+    /// The bytes on disk for each part, a range of revisions that one worker reads.
     part_bytes: u64,
-    /// Rows that are sorted at once.
+    /// The most rows that are sorted at once.
     chunk_rows: usize,
     /// Bytes of repeated keys at which the runs are first merged. A key is in every run that has
     /// one of its versions, so without such merges a long history would take many times the memory.
     merge_at: usize,
-    /// Entries of each range of the last merge.
+    /// The number of entries in each key range of the final, parallel merge.
     range_entries: usize,
 }
 
 const SIZES: Sizes =
     Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 128 << 20, range_entries: 1 << 18 };
-/// More parts than threads, because revisions differ in their number of rows.
+/// The most parts into which the rows are divided. There are more parts than threads, because
+/// revisions differ in their number of rows.
 const PARTS_MAX: u64 = 32;
-/// Leaves for each key of the sample that divides the last merge.
+/// One key is sampled per this many leaves, to divide the final merge into ranges.
 const SAMPLE_EVERY: usize = 64;
 
 /// Reads all rows of `revisions`, and attaches their keys to the leases.
@@ -78,7 +79,7 @@ struct Load<'a> {
 /// The runs that wait for a merge, each with its first revision.
 struct Runs {
     waiting: Vec<(i64, Run<KeyIndex>)>,
-    /// The bytes of their entries whose key may be in another run too.
+    /// The estimated bytes of the waiting entries whose key may be in another run too.
     repeats: usize,
     merge_at: usize,
 }
@@ -92,7 +93,7 @@ impl Runs {
     }
 }
 
-/// What a part holds beside its keys.
+/// The totals of one part's rows, apart from their index entries.
 struct Part {
     bytes: usize,
     split: SplitBytes,
@@ -200,7 +201,8 @@ impl Load<'_> {
         failure.map_or(Ok(part), |why| Err(Damaged(why)))
     }
 
-    /// Fills the cache with the rows from a revision on, and checks the split ones among them.
+    /// Fills the cache with the rows from revision `from` on, and verifies the split rows among
+    /// them.
     fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), Damaged> {
         WholeRows::Live(self.engine).try_scan(
             (&revision_start(from), None),
@@ -239,7 +241,7 @@ fn merge(runs: Vec<Run<KeyIndex>>) -> Run<KeyIndex> {
     })
 }
 
-/// Merges runs in ranges of about so many entries, which the workers take in turn.
+/// Merges runs in key ranges of about `entries` entries each, which the workers take in turn.
 fn merge_in_ranges(
     mut runs: Vec<Run<KeyIndex>>,
     entries: usize,
@@ -263,7 +265,7 @@ fn merge_in_ranges(
             merged.lock().push(run);
         }
     });
-    // They do not overlap, so this moves whole leaves.
+    // The merged ranges do not overlap, so this merge moves whole leaves.
     merge(merged.into_inner())
 }
 

@@ -1,20 +1,20 @@
-//! [`Newest`]: finds the revision from which rows fill the cache of a store that is opened. It is
-//! known only after all rows were read.
+//! [`Newest`]: finds the newest rows that fit into the cache, to warm the cache of a store that is
+//! opened. Their first revision is known only after all rows were read.
 
 use std::collections::VecDeque;
 
-/// The most rows of the cache's first content: they cost little beside the scan of all rows.
+/// The most rows that warm the cache at startup. They cost little beside the scan of all rows.
 const ROWS_MAX: usize = 30_000;
 const GROUP_ROWS: usize = 1000;
 const GROUPS_MAX: usize = ROWS_MAX / GROUP_ROWS;
 
-/// The last groups of rows.
+/// The sizes of the newest rows that a scan has seen, in groups of consecutive rows.
 pub(super) struct Newest {
     groups: VecDeque<Group>,
     bytes_max: usize,
 }
 
-/// Consecutive rows, from a revision on.
+/// The count and total size of consecutive rows, from revision `from` on.
 struct Group {
     from: i64,
     rows: usize,
@@ -22,7 +22,7 @@ struct Group {
 }
 
 impl Newest {
-    /// For a cache of at most so many bytes.
+    /// Creates a tracker for a cache of at most `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Newest {
         Newest { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
     }
@@ -51,7 +51,7 @@ impl Newest {
         }
     }
 
-    /// Returns the revision from which on the rows take at most so many bytes.
+    /// Returns the revision from which on the rows fit into `bytes_max`; `None` if no group fits.
     pub(super) fn from(&self, bytes_max: usize) -> Option<i64> {
         let mut bytes = 0;
         let fits = |group: &&Group| {

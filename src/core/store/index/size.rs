@@ -2,13 +2,13 @@
 
 use super::{Leaf, Node, Tree};
 
-/// The leaves of a sample.
+/// The number of leaves in a sample.
 const SAMPLES: u32 = 64;
 /// 2^64 divided by the golden ratio: its multiples are spread evenly, at every level of the tree.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl<V> Tree<V> {
-    /// Estimates the bytes of all leaves; `beside` returns those that a value holds elsewhere.
+    /// Estimates the bytes of all leaves. `beside` returns the heap memory that a value owns.
     pub(crate) fn memory(&self, beside: impl Fn(&V) -> usize) -> usize {
         let (mut bytes, mut entries) = (0, 0);
         for sample in 0..SAMPLES {
@@ -20,7 +20,7 @@ impl<V> Tree<V> {
         bytes.div_ceil(entries.max(1)).saturating_mul(self.len)
     }
 
-    /// Returns the leaf at about this fraction of 2^64.
+    /// Returns the leaf at about the relative position `fraction / 2^64` in the tree.
     fn leaf_at(&self, mut fraction: u64) -> &Leaf<V> {
         let mut node = &self.root;
         loop {

@@ -5,11 +5,13 @@
 //! slots   ("api-", 20) ("api-", 25) ("web-", 30)  the first bytes of a suffix, and its end
 //! ```
 //!
-//! A search compares the prefix once, and then numbers. It reads a suffix only where those tie.
+//! A search compares the prefix once, and then each slot's first bytes as a number. It reads a
+//! suffix only where those numbers tie.
 
 use std::cmp::Ordering;
 
-/// Slots that a full node gains at once. Doubling would leave a third of the memory unused.
+/// The number of slots by which a full node grows. Doubling would leave a third of the memory
+/// unused.
 pub(super) const GROWTH: usize = 4;
 
 /// Distinct keys in ascending order. The prefix is common to all, but not always the longest.
@@ -26,7 +28,7 @@ struct Slot {
     end: u32,
 }
 
-/// A key that is stored in two parts.
+/// A reference to a key that is stored as a shared prefix and its own suffix.
 #[derive(Clone, Copy)]
 pub(crate) struct Key<'a> {
     keys: &'a SortedKeys,
@@ -66,7 +68,7 @@ impl SortedKeys {
         SortedKeys { bytes, slots, prefix }
     }
 
-    /// The bytes that are allocated.
+    /// Returns the allocated memory, in bytes.
     pub(super) fn capacity(&self) -> usize {
         self.bytes.capacity() + self.slots.capacity() * size_of::<Slot>()
     }
@@ -100,7 +102,7 @@ impl SortedKeys {
             Ordering::Equal => {}
         }
         let head = head(suffix);
-        // Counted, not searched: the loads do not depend on one another, and no branch is guessed.
+        // Count instead of bisecting: the loads are independent, and no branch is mispredicted.
         let (mut low, mut high) =
             self.slots.iter().fold((0_usize, 0_usize), |(below, up_to), slot| {
                 let other = slot.head;
@@ -163,7 +165,7 @@ impl SortedKeys {
         right
     }
 
-    /// Adds keys that are all greater.
+    /// Appends the keys of `right`, which must all be greater than the existing keys.
     pub(super) fn append(&mut self, right: &SortedKeys) {
         let mut key = Vec::new();
         for at in 0..right.len() {
@@ -180,7 +182,7 @@ impl SortedKeys {
         self.copy(range, self.prefix + more)
     }
 
-    /// Copies some keys, at least one, with a prefix of another length that is common to them.
+    /// Copies the keys in the non-empty `range`, with a common prefix of `prefix` bytes.
     fn copy(&self, range: std::ops::Range<usize>, prefix: usize) -> SortedKeys {
         let (kept, moved) = self.prefix().split_at(prefix.min(self.prefix));
         let skipped = prefix - kept.len();
@@ -212,7 +214,7 @@ fn short(position: usize) -> u32 {
     u32::try_from(position).expect("the keys of a node, each from one request, fit into 4 GiB")
 }
 
-/// Returns the first bytes as a number. A smaller number means smaller bytes.
+/// Returns the first four bytes of `suffix` as a number, which sorts as those bytes do.
 fn head(suffix: &[u8]) -> u32 {
     match suffix.first_chunk() {
         Some(bytes) => u32::from_be_bytes(*bytes),

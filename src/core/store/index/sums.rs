@@ -1,20 +1,21 @@
-//! The bytes of any range of a tree, in two walks from the root, and the entry at a given byte.
+//! Sums the bytes of any key range in two descents of the tree, and finds the entry at a byte
+//! offset.
 
 use std::ops::{Add, Sub};
 
 use super::{Key, Node, Stamped, Tree};
 
-/// The bytes that rows take of the quota, or a change of them.
+/// The bytes that rows count against the quota, live and history, or a change of those bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Held {
-    /// The newest versions of keys that exist.
+    /// The bytes of the newest versions of live keys.
     pub(crate) live: i64,
-    /// Older versions, and deletions.
+    /// The bytes of older versions and of deletions.
     pub(crate) history: i64,
 }
 
 impl Held {
-    /// Both parts.
+    /// Returns the live bytes plus the history bytes.
     pub(crate) fn all(self) -> i64 {
         self.live + self.history
     }
@@ -36,11 +37,12 @@ impl Sub for Held {
     }
 }
 
-/// A branch's knowledge of one child. A write changes all of it, so it is kept side by side.
+/// A branch's totals for one child's subtree. A write changes all fields, so they are kept
+/// together.
 #[derive(Clone, Copy)]
 pub(super) struct Summary {
     pub(super) marked: usize,
-    /// The highest stamp, or more.
+    /// An upper bound for the stamps in the subtree.
     pub(super) stamp: i64,
     pub(super) held: Held,
 }
@@ -95,7 +97,7 @@ impl<V: Stamped> Tree<V> {
 }
 
 impl<V: Stamped> Node<V> {
-    /// Sums up all entries.
+    /// Returns the totals of all entries below the node.
     pub(super) fn summary(&self) -> Summary {
         self.first_parts(self.len())
     }

@@ -12,14 +12,13 @@
 //!                        [a b e] [g k]  [p q r z]     marked: a e k p q z
 //! ```
 //!
-//! Keys that arrive in ascending order fill their leaves to the brim, because
-//! a leaf that overflows at its end gives away the last entry alone. Keys in
-//! any order fill two thirds. Deliberately not here: revisions, and any idea
-//! of what a mark means.
+//! Keys that arrive in ascending order fill their leaves completely, because a leaf that overflows
+//! at its end splits off only the last entry. Keys in random order fill two thirds. Deliberately
+//! not here: revisions, and the meaning of a mark.
 //!
-//! Every branch also knows the highest stamp below each of its children, so a
-//! search for what was stamped since some number skips all the rest. And it
-//! knows their bytes, which `sums.rs` adds up for any range.
+//! Every branch also knows the highest stamp (time of the last change) below each of its children,
+//! so a search for the entries changed since some stamp skips all other subtrees. A branch also
+//! knows its children's bytes, which `sums.rs` adds up for any range.
 
 #[path = "build.rs"]
 mod build;
@@ -38,23 +37,23 @@ use self::sums::Summary;
 use self::walk::Range;
 use super::sorted_keys::{GROWTH, Key, SortedKeys, common_length};
 
-/// A value with a number that only grows: when it was last changed.
+/// A tree value that has a size, and a stamp: a growing number that says when it last changed.
 pub(crate) trait Stamped {
-    /// The number.
+    /// Returns the stamp of the value's last change. For a key, the stamp is a revision.
     fn stamp(&self) -> i64;
 
-    /// The bytes that the value stands for.
+    /// Returns the bytes that the value's rows count against the quota.
     fn held(&self) -> Held;
 }
 
-/// Entries of a leaf. One less than a power of two, here and below, so that
-/// the one too many which makes a node split still fits its array.
+/// The most entries of a leaf. Like `BRANCH_MAX`, it is one less than a power of two, so that the
+/// extra entry which makes a node split still fits its array.
 const LEAF_MAX: usize = 31;
 
-/// Children of a branch.
+/// The most children of a branch.
 const BRANCH_MAX: usize = 63;
 
-/// Below these a node is joined with a neighbour.
+/// The size below which a leaf is merged with a neighbour. `BRANCH_MIN` is the same for a branch.
 const LEAF_MIN: usize = LEAF_MAX / 4;
 const BRANCH_MIN: usize = BRANCH_MAX / 4;
 
@@ -75,7 +74,7 @@ enum Node<V> {
     Branch(Branch<V>),
 }
 
-/// Entries side by side, ascending.
+/// A leaf node: entries in ascending order of their keys.
 ///
 /// - `keys` and `values` are equally long; only a root may be empty.
 /// - Bit `i` of `marks` is the mark of entry `i`; bits beyond are zero.
@@ -85,7 +84,7 @@ struct Leaf<V> {
     marks: u64,
 }
 
-/// Nodes side by side, ascending.
+/// An inner node: children in ascending order of their keys.
 ///
 /// - All keys of child `i` are below `separators[i]`; none of child `i + 1` is.
 /// - `summaries[i]` is that of child `i`; its stamp may be too high after a removal.
@@ -99,8 +98,8 @@ struct Branch<V> {
 /// The right half of a node that split, and its separator.
 type Split<V> = Option<(Vec<u8>, Node<V>)>;
 
-/// How one entry's mark and bytes changed, and its stamp now; an entry that is not there has
-/// none of them.
+/// The effect of a write on one entry: its mark before and after, its new stamp, and the growth of
+/// its bytes. A missing entry counts as unmarked, with no bytes.
 #[derive(Clone, Copy)]
 struct Change {
     was: bool,
@@ -127,7 +126,7 @@ impl<V: Stamped> Tree<V> {
         Some(&leaf.values[at])
     }
 
-    /// Finds the value of a key to change it; its mark stays, and so must its stamp and bytes.
+    /// Returns a key's value for modification. The caller must not change its stamp or its bytes.
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
         let mut node = &mut self.root;
         loop {
@@ -205,8 +204,8 @@ impl<V: Stamped> Tree<V> {
         Range { above, leaf, at: leaf.position(from), end }
     }
 
-    /// Visits the entries from `from` until before `to`, or to the end, that were
-    /// stamped with `since` or later, and some of their neighbours.
+    /// Visits the entries from `from` until before `to`, or to the end, whose stamp is `since` or
+    /// later. It may also visit older entries in the same leaves.
     pub(crate) fn stamped<'a, B>(
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
@@ -292,7 +291,7 @@ impl<V: Stamped> Node<V> {
         }
     }
 
-    /// The leaf that holds a key, if any does.
+    /// Returns the leaf in which `key` is, or would be inserted.
     fn leaf(&self, key: &[u8]) -> &Leaf<V> {
         let mut node = self;
         loop {
@@ -303,7 +302,8 @@ impl<V: Stamped> Node<V> {
         }
     }
 
-    /// The same leaf, with what is still to come right of it, topmost first.
+    /// Returns the leaf for `key`, and pushes the right siblings at each level onto `above`, root
+    /// first.
     fn leaf_below<'a>(&'a self, key: &[u8], above: &mut Vec<&'a [Node<V>]>) -> &'a Leaf<V> {
         let mut node = self;
         loop {
@@ -378,7 +378,8 @@ impl<V: Stamped> Node<V> {
         }
     }
 
-    /// Cuts the node in two, and keeps the first `at` of its parts.
+    /// Splits the node after its first `at` entries or children. Returns the separator and the
+    /// rest.
     fn split_off(&mut self, at: usize) -> (Vec<u8>, Node<V>) {
         match self {
             Node::Leaf(leaf) => {
@@ -392,7 +393,7 @@ impl<V: Stamped> Node<V> {
         }
     }
 
-    /// Takes in all parts of its right neighbour.
+    /// Appends all entries or children of the node's right neighbour.
     fn join(&mut self, separator: &[u8], right: Node<V>) {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(mut right)) => {
@@ -416,7 +417,7 @@ impl<V: Stamped> Leaf<V> {
         Self { keys: SortedKeys::default(), values: Vec::new(), marks: 0 }
     }
 
-    /// Where the key is, or else where it would be.
+    /// Returns the position of `key`, or as an error the position at which it would be inserted.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
         self.keys.find(key)
     }
@@ -489,7 +490,7 @@ impl<V: Stamped> Branch<V> {
         Self { separators, children: vec![left, right], summaries }
     }
 
-    /// Which child a key belongs to.
+    /// Returns the position of the child that covers `key`.
     fn child(&self, key: &[u8]) -> usize {
         self.separators.find(key).map_or_else(|at| at, |at| at + 1)
     }
@@ -501,7 +502,8 @@ impl<V: Stamped> Branch<V> {
         summary.held = summary.held + change.grown;
     }
 
-    /// Takes in the right half of child `at`, which has split.
+    /// Inserts the right half of child `at`, which has split. Splits this branch too if it
+    /// overflows.
     fn adopt(&mut self, at: usize, separator: &[u8], right: Node<V>) -> Split<V> {
         self.share(at, separator, right);
         let len = self.children.len();
@@ -514,8 +516,8 @@ impl<V: Stamped> Branch<V> {
         Some((separator, Node::Branch(right)))
     }
 
-    /// Joins child `at`, which became too small, with a neighbour, and shares
-    /// their parts out evenly if one node cannot hold them.
+    /// Merges child `at`, which became too small, with a neighbour, and splits the result evenly if
+    /// it is too large for one node.
     fn mend(&mut self, at: usize) {
         let at = at.saturating_sub(1);
         let separator = self.separators.get(at).to_vec();
@@ -531,7 +533,7 @@ impl<V: Stamped> Branch<V> {
         }
     }
 
-    /// Places the right half of child `at` behind it.
+    /// Inserts the right half of child `at` after that child, and updates both summaries.
     fn share(&mut self, at: usize, separator: &[u8], right: Node<V>) {
         self.summaries[at] = self.children[at].summary();
         self.summaries.insert(at + 1, right.summary());
@@ -551,7 +553,7 @@ impl<V: Stamped> Branch<V> {
     }
 }
 
-/// The bits of a leaf's first `at` entries.
+/// Returns a bit mask for the marks of a leaf's first `at` entries.
 fn below(at: usize) -> u64 {
     (1 << at) - 1
 }

@@ -2,13 +2,13 @@
 
 use super::{Key, Leaf, Node};
 
-/// A walk along the leaves.
+/// An iterator over a range of a tree's entries.
 pub(super) struct Range<'a, V> {
-    /// What is still to come right of each branch passed, topmost first.
+    /// The siblings still to visit at each level of the path from the root, topmost first.
     pub(super) above: Vec<&'a [Node<V>]>,
     pub(super) leaf: &'a Leaf<V>,
     pub(super) at: usize,
-    /// The place to stop at; it may be just behind the last entry of a leaf.
+    /// The leaf and position at which to stop. The position may be one past the leaf's last entry.
     pub(super) end: Option<(&'a Leaf<V>, usize)>,
 }
 

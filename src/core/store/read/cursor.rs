@@ -8,28 +8,29 @@ use crate::store::key_range::KeyRange;
 use crate::store::schema::signed;
 use crate::store::view::Source;
 
-/// How far a walk has come.
+/// The position of a scan over a key range, which reads the index in slices.
 #[derive(Clone)]
 pub(crate) struct Cursor {
-    /// `None` at the end.
+    /// The next key to visit; `None` at the end of the range.
     from: Option<Bytes>,
     to: Option<Bytes>,
     wants: Wants,
 }
 
 impl Cursor {
-    /// A walk over a range.
+    /// Creates a cursor at the start of `range`.
     pub(crate) fn new(range: &KeyRange, wants: Wants) -> Cursor {
         let from = (!range.is_empty()).then(|| range.from.clone());
         Cursor { from, to: range.to.clone(), wants }
     }
 
-    /// The next keys, at most so many; none only at the end.
+    /// Returns up to `max` of the next keys. The result is empty only at the end of the scan.
     pub(crate) fn slice(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
         self.slice_within(source, max, usize::MAX)
     }
 
-    /// The same, which ends with the row that exceeds so many bytes, if rows are wanted.
+    /// Returns up to `max` of the next keys. If the cursor reads rows, the slice also ends with the
+    /// row that exceeds `bytes` in total.
     pub(crate) fn slice_within(
         &mut self,
         source: Source<'_>,
@@ -54,7 +55,7 @@ impl Cursor {
         Vec::new()
     }
 
-    /// How many keys are left.
+    /// Counts the remaining keys of the range, by scanning them.
     pub(crate) fn count(mut self, source: Source<'_>) -> i64 {
         let mut count = 0;
         self.wants = Wants::default();

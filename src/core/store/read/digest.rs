@@ -1,8 +1,8 @@
 //! [`Digest`]: the checksums by which members compare their stores, all at the same entry.
 //!
 //! Leases, users and members have no history, so the log has to say when they are compared. An
-//! entry with a mark does that. The mark is a checkpoint of lease 0, which cannot exist: every
-//! release applies it, and it changes nothing.
+//! entry with a scrub *mark* does that. The mark is a checkpoint of lease 0, which cannot exist:
+//! every release applies it, and it changes nothing.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use kat_proto::authpb::Permission;
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, Member};
 use kat_proto::ids::LogIndex;
 
-/// The rows that are hashed between two calls of the throttle, unless they are large.
+/// The most rows that are hashed between two calls of the throttle.
 const SLICE_ROWS_MAX: usize = 500;
 
 /// The checksums of a store. Members of later releases compute the same ones.
@@ -36,22 +36,23 @@ pub struct Digest {
     pub revision: i64,
     /// The revision of the last compaction.
     pub compact_revision: i64,
-    /// HashKV at the revision.
+    /// The HashKV at `revision`.
     pub keys: u32,
-    /// The ids and granted TTLs of leases. Checkpoints differ between members.
+    /// The checksum of the leases' IDs and granted TTLs. It omits checkpoints, which differ by
+    /// member.
     pub leases: u32,
-    /// Users, roles and permissions, and whether they are enforced.
+    /// The checksum of users, roles and permissions, and of whether authentication is on.
     pub users: u32,
-    /// The hashes of passwords.
+    /// The checksum of the password hashes.
     pub passwords: u32,
-    /// The ids, names, URLs and votes of members.
+    /// The checksum of the members' IDs, names, URLs and learner flags.
     pub members: u32,
 }
 
-/// A store at an entry with a mark, whose keys are not yet hashed. The purge of a later compaction
-/// waits while it exists.
+/// A store's state at the entry that marks a scrub, whose keys are not hashed yet. The purge of a
+/// later compaction waits while this value exists.
 pub struct Mark {
-    /// The entry.
+    /// The index of the marked entry.
     pub index: LogIndex,
     /// The members of the cluster.
     pub members: Vec<Member>,
@@ -60,13 +61,13 @@ pub struct Mark {
     store: Arc<Shared>,
 }
 
-/// Returns the command that marks its entry.
+/// Returns the no-op command that marks its entry as the point at which a scrub compares stores.
 pub(crate) fn mark_request() -> Request {
     let checkpoints = vec![LeaseCheckpoint::default()];
     Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
 }
 
-/// Tells whether an entry has a mark. Only an entry with a checkpoint is decoded again.
+/// Returns whether an entry has a scrub mark. Only an entry with a checkpoint is decoded again.
 pub(crate) fn has_mark(data: &Bytes, applied: &Applied) -> bool {
     let name = operation(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
     applied.answers.iter().any(|answer| answer.operation == name)
@@ -75,7 +76,8 @@ pub(crate) fn has_mark(data: &Bytes, applied: &Applied) -> bool {
 }
 
 impl Reader {
-    /// Takes a mark. Only the applier may call this, between two entries; it reads no file.
+    /// Captures the store's state for a scrub. Only the applier may call this, between two entries;
+    /// it reads no file.
     pub(crate) fn mark(&self) -> Mark {
         let store = Arc::clone(&self.shared());
         let keys = HashWalk::new(&store, 0).expect("the newest revision is readable");
@@ -101,14 +103,14 @@ impl Reader {
         Mark { index, members, digest, keys, store }
     }
 
-    /// Reads the files of the store from the disk, and then the values that hashes do not read.
+    /// Verifies the store's files on disk, and then the large values, which hashes do not read.
     pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
-        // Held, so that the store may be replaced meanwhile.
+        // Clone the `Arc`, so that the store can be replaced during the scrub.
         Arc::clone(&self.shared()).engine.scrub(throttle)?;
         self.check_values(throttle)
     }
 
-    /// Reads the split rows, of which a start reads only the stubs.
+    /// Verifies each large value against its stub. Opening a store reads only the stubs.
     #[doc(hidden)]
     pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
         match self.split_bytes() {
@@ -117,7 +119,7 @@ impl Reader {
         }
     }
 
-    /// Returns the bytes of those rows.
+    /// Returns the uncompressed bytes of the rows that are split into a stub and a value.
     pub(crate) fn split_bytes(&self) -> u64 {
         self.shared().state.read().keyspace.split.whole
     }
@@ -135,13 +137,14 @@ impl Mark {
         self.digest.revision
     }
 
-    /// Tells whether a compaction waits for this mark, and the store needs its space.
+    /// Returns whether a purge waits for this mark, while the store uses over half of its quota.
     fn delays_purge(&self) -> bool {
         let compacted = self.store.state.read().published.compacted;
         compacted > self.digest.compact_revision && self.store.exceeds(50)
     }
 
-    /// Hashes the keys; `None` if the throttle or a compaction has ended that.
+    /// Hashes the keys, and returns the complete digest. Returns `None` if the throttle stops the
+    /// scan, or if the scan delays an urgent purge.
     pub(crate) fn digest(mut self, throttle: &mut Throttle<'_>) -> Option<Digest> {
         while let Some(bytes) = self.keys.slice_within(SLICE_ROWS_MAX, SLICE_BYTES) {
             if !throttle(bytes as u64) || self.delays_purge() {
@@ -152,7 +155,7 @@ impl Mark {
     }
 }
 
-/// Adds a field with its length.
+/// Extends the checksum `sum` with a field's length and bytes.
 fn add(sum: u32, field: &[u8]) -> u32 {
     crc32c_append(crc32c_append(sum, &(field.len() as u64).to_be_bytes()), field)
 }
@@ -175,7 +178,7 @@ fn sum_accounts(accounts: &Accounts) -> (u32, u32) {
     }
     for name in accounts.roles() {
         let permissions = accounts.permissions(&name).unwrap_or_default();
-        // Those with the same key stand in any order in the database of stock etcd.
+        // Permissions with the same key may be in any order in the database of stock etcd.
         let mut permissions: Vec<_> = permissions.iter().map(Permission::encode_to_vec).collect();
         permissions.sort();
         sum = permissions.iter().fold(add(sum, name.as_bytes()), |sum, it| add(sum, it));

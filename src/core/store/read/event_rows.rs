@@ -1,8 +1,9 @@
 //! [`EventRows`]: the events of one large revision, measured first and read while they are sent.
 //!
 //! A watcher gets a whole revision in one message, unless it has asked for fragments. With the
-//! previous values of a deleted prefix, that message can be larger than the memory. So it is made
-//! like a long list (`range_rows.rs`): the index has the lengths, and a purge keeps the rows.
+//! previous values of a deleted prefix, that message can be larger than the memory. So it is
+//! produced like a long range response (`range_rows.rs`): the index has the lengths, and a purge
+//! keeps the rows.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,11 +24,11 @@ use crate::store::schema::{Version, revision_start};
 use crate::store::view::{ListRead, ListView, Source};
 use kat_proto::mvccpb::Event;
 
-/// The tags of `events` in a `WatchResponse`, and of `prev_kv` in an event.
+/// The protobuf tag of the field `events` in a `WatchResponse`.
 const EVENTS: u8 = 0x5a;
 const PREV_KV: u8 = 0x1a;
 
-/// Rows and bytes that one scan looks at.
+/// The most rows that one scan of the engine visits, with `SCAN_BYTES` as the limit in bytes.
 const SCAN_ROWS: usize = 256;
 const SCAN_BYTES: usize = 128 << 10;
 
@@ -40,13 +41,14 @@ pub(crate) struct EventFilter {
     pub(crate) prev_kv: bool,
 }
 
-/// The events of one response. A clone reads the same bytes from the same place.
+/// A reader that encodes the events of one watch response while it is sent. A clone reads the same
+/// bytes from the same position.
 #[derive(Clone)]
 pub struct EventRows {
     revision: Arc<Pinned>,
-    /// The place of the next row in its revision.
+    /// The sub-revision of the next row.
     sub: u32,
-    /// The events and the bytes that are not read yet.
+    /// The number of events that are not read yet. `bytes` is their encoded length.
     events: usize,
     bytes: usize,
     longest: usize,
@@ -55,16 +57,17 @@ pub struct EventRows {
 struct Pinned {
     filter: EventFilter,
     after: ListView,
-    /// The revision before, unless it is compacted. It also keeps the rows of deletions.
+    /// The pin of the previous revision, unless that is compacted. It also keeps the rows of
+    /// deletions.
     before: Option<ListView>,
 }
 
-/// Takes the place of an event, the event, its previous version, and its encoded length.
+/// A callback that gets an event's sub-revision, the event, its previous version, and its length.
 type Visit<'a> = dyn FnMut(u32, Event, Option<(Source<'_>, Pick)>, usize) -> ControlFlow<()> + 'a;
 
 impl Reader {
-    /// Measures the events of a revision, in fragments of less than so many bytes. One event is
-    /// never split.
+    /// Measures the events of a revision, and divides them into fragments of less than
+    /// `fragment_bytes`. One event is never split.
     pub(crate) fn event_rows(
         &self,
         revision: i64,
@@ -94,23 +97,23 @@ impl Reader {
 }
 
 impl EventRows {
-    /// The events that are not read yet.
+    /// Returns the number of events that are not read yet.
     pub fn events(&self) -> usize {
         self.events
     }
 
-    /// Their length in a response.
+    /// Returns the encoded length of the unread events, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The length of the longest event.
+    /// Returns the encoded length of the longest event, in bytes.
     pub fn longest(&self) -> usize {
         self.longest
     }
 
-    /// Appends the next events as encoded in a response, about so many bytes of them; false if
-    /// those were the last.
+    /// Appends about `bytes_target` bytes of the next events, encoded as in a `WatchResponse`.
+    /// Returns whether more events remain.
     ///
     /// # Errors
     /// A purge has removed rows of the revision.
@@ -141,7 +144,7 @@ impl Pinned {
         Ok(self.after.read()?.source().shared.state.read().published.compacted)
     }
 
-    /// Visits the wanted events from a place on.
+    /// Visits the events that match the filter, from sub-revision `sub` on.
     fn visit(&self, mut sub: u32, visit: &mut Visit<'_>) -> Result<(), Rejection> {
         let (after, before) = (self.after.read()?, self.before.as_ref().map(ListView::read));
         let (before, filter) = (before.transpose()?, &self.filter);

@@ -21,14 +21,15 @@ use crate::store::schema::{
 };
 use crate::store::view::{Pace, Shared, View};
 
-/// The name of etcd's bucket, with which every hash begins.
+/// The name of etcd's bucket of keys, with which every HashKV begins.
 const BUCKET: &[u8] = b"key";
-/// Rows that a hash takes from the engine at once.
+/// The most rows that a hash reads from the engine in one slice.
 const SLICE_ROWS_MAX: usize = 10_000;
 
-/// A HashKV in the making.
+/// The running state of a HashKV computation.
 ///
-/// Whether anything is alive is known only at the end, so both sums are made.
+/// The result depends on whether any key is alive, which is known only at the end. So both
+/// candidate sums are computed.
 pub(crate) struct Hasher {
     compacted: i64,
     revision: i64,
@@ -38,13 +39,14 @@ pub(crate) struct Hasher {
 }
 
 impl Hasher {
-    /// Of the rows up to `revision`, under a compact revision.
+    /// Begins the HashKV of the rows up to `revision`, with `compacted` as the compact revision.
     pub(crate) fn new(compacted: i64, revision: i64) -> Hasher {
         let sum = crc32c(BUCKET);
         Hasher { compacted, revision, is_anything_alive: false, sum, sum_of_all: sum }
     }
 
-    /// Takes the next row.
+    /// Hashes the next row. `is_alive` says whether it is its key's live version at the hashed
+    /// revision.
     pub(in crate::store) fn row(&mut self, version: Version, row: &Stored<'_>, is_alive: bool) {
         self.is_anything_alive |= is_alive;
         if version.deleted && version.main == self.compacted {
@@ -64,7 +66,7 @@ impl Hasher {
         }
     }
 
-    /// The hash.
+    /// Returns the HashKV of the rows hashed so far.
     pub(crate) fn finish(&self) -> Hashed {
         Hashed {
             hash: if self.is_anything_alive { self.sum } else { self.sum_of_all },
@@ -74,7 +76,8 @@ impl Hasher {
     }
 }
 
-/// HashKV at a revision; 0 is the current one. It means nothing if the pace ends it.
+/// Returns the HashKV at a revision; 0 is the current one. The result is meaningless if `pace`
+/// stops the scan.
 pub(crate) fn hash_kv(
     shared: &Arc<Shared>,
     revision: i64,
@@ -88,11 +91,11 @@ pub(crate) fn hash_kv(
     Ok(walk.finish())
 }
 
-/// A HashKV that is computed from the rows, slice by slice.
+/// A scan that computes a HashKV from the rows, slice by slice.
 ///
-/// - It covers all rows that its compact revision has left, many of which a
-///   later compaction removes although they lie below the hashed revision. So it
-///   pins the compact revision, and that purge waits for it.
+/// - The hash covers all rows that its compact revision has left. A later compaction would remove
+///   many of them, although they lie below the hashed revision. So the scan pins the compact
+///   revision, and a later purge waits for the scan.
 pub(crate) struct HashWalk {
     rows: View,
     hasher: Hasher,
@@ -100,7 +103,7 @@ pub(crate) struct HashWalk {
     /// kat 0.5.0 counts it as alive, so this is false while that release may be a member. A
     /// migrating cluster follows etcd anyway.
     follows_etcd: bool,
-    /// The first row that was not looked at.
+    /// The key of the first row that is not hashed yet.
     next: Vec<u8>,
 }
 
@@ -117,12 +120,13 @@ impl HashWalk {
         Ok(HashWalk { rows, hasher, follows_etcd, next: Vec::new() })
     }
 
-    /// Takes the next rows, at most so many; whether there may be more.
+    /// Hashes up to `rows_max` more rows. Returns whether more rows may remain.
     pub(crate) fn slice(&mut self, rows_max: usize) -> bool {
         self.slice_within(rows_max, usize::MAX).is_some()
     }
 
-    /// Does the same with a limit in bytes too. Returns the bytes taken if there may be more.
+    /// Hashes up to `rows_max` more rows, or about `bytes_max` bytes. Returns the bytes hashed, or
+    /// `None` once the scan is complete.
     pub(crate) fn slice_within(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
         let HashWalk { rows, hasher, follows_etcd, next } = self;
         let shared = rows.shared();
@@ -157,14 +161,14 @@ impl HashWalk {
         (!next.is_empty()).then_some(bytes)
     }
 
-    /// The hash of what it took.
+    /// Returns the HashKV of the rows hashed so far.
     pub(crate) fn finish(&self) -> Hashed {
         self.hasher.finish()
     }
 }
 
-/// A checksum over all rows that members must have alike, at one entry. It means
-/// nothing if the pace ends it.
+/// Returns a checksum over all rows that must be equal on all members, at one entry. The result is
+/// meaningless if `pace` stops the scan.
 pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
     let pinned = {
         let state = shared.state.read();

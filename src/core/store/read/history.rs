@@ -1,9 +1,9 @@
 //! Past events for watchers, read from the rows of `revisions`.
 //!
-//! There are two ways to find those of a range. The index knows which keys changed
-//! since a revision, and where their versions are; that costs little if they are few,
-//! however much else was written, so 1,000 watchers of quiet ranges do not read the
-//! whole history 1,000 times. If they are many, all rows are read in their order.
+//! There are two ways to find the events of a range. The index knows which keys changed since a
+//! revision, and their versions. Looking those up is cheap if they are few, however much else was
+//! written, so 1,000 watchers of quiet ranges do not read the whole history 1,000 times. If the
+//! versions are many, all rows are scanned in revision order instead.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
@@ -23,30 +23,29 @@ use crate::store::view::{Shared, View};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
-/// Rows looked at in one call, up to the end of a revision: a millisecond of work, and no
-/// more revisions than a watcher gets in one response.
+/// The most rows that one call scans, though it always completes a revision. That is a millisecond
+/// of work, and no more revisions than a watcher gets in one response.
 const ROWS_MAX: usize = 1000;
-/// Rows that the index names and that are read in one call, likewise.
+/// The most rows that one call looks up through the index, though it always completes a revision.
 const VERSIONS_MAX: usize = 500;
-/// Versions of a range that are gathered from the index, 256 KiB of them, to be sorted
-/// by revision.
+/// The most versions of a range that are collected from the index and sorted by revision: 256 KiB.
 const GATHERED_MAX: usize = 16 << 10;
-/// To read a row that the index names takes about as long as to read so many in order.
+/// The number of rows that a sequential scan reads in about the time of one point lookup.
 const ROWS_PER_LOOKUP: i64 = 8;
-/// Rows that a cold store reads at the same time.
+/// The number of rows that are prefetched together while reads wait for the disk.
 const PREFETCH_ROWS: usize = 32;
 
-/// The bytes of rows after which a history ends, and the memory that one revision may take.
+/// Two limits in bytes: for the rows of one batch of events, and for the memory of one revision.
 type Bounds = (usize, usize);
 
-/// A history in the making.
+/// A builder of one batch of past events.
 ///
-/// - It ends only between revisions, and before one that takes too much memory.
+/// - The batch ends only between revisions, and before a revision that needs too much memory.
 struct Piece {
     changes: Vec<Changes>,
     bytes: usize,
     bytes_max: Bounds,
-    /// The memory of the events of the last revision.
+    /// The memory of the last revision's events, in bytes.
     last_bytes: usize,
     rows: usize,
     rows_max: usize,
@@ -66,7 +65,7 @@ impl Piece {
         }
     }
 
-    /// Whether there is room for a row of this revision.
+    /// Counts the row of `version`, and returns true, if the batch has room for that row.
     fn takes(&mut self, version: Version) -> bool {
         let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.0;
         if self.is_too_large() || is_full && version.main != self.last {
@@ -115,7 +114,7 @@ pub(super) fn event(version: Version, row: Bytes) -> Event {
     Event { deleted: version.deleted, kv, previous }
 }
 
-/// Events of a range from a revision on.
+/// Returns the next batch of a range's events, from revision `from` on.
 pub(crate) fn history(
     shared: &Arc<Shared>,
     range: &KeyRange,
@@ -131,7 +130,7 @@ pub(crate) fn history(
     }
 }
 
-/// Revisions that stay readable after their purge. Their rows keep their space on the disk.
+/// A range of revisions that stays readable even after a purge. Its rows keep their disk space.
 pub(crate) struct Hold {
     rows: Box<dyn Frozen + Send + Sync>,
     pub(crate) revisions: RangeInclusive<i64>,
@@ -144,15 +143,14 @@ impl Hold {
         Some(Hold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
     }
 
-    /// Events of a range from a held revision on.
+    /// Returns the next batch of a range's events, from the held revision `from` on.
     pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
         let rows = WholeRows::Frozen(&*self.rows);
         scan(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
     }
 }
 
-/// A view that keeps everything from a revision on; `None` if nothing has
-/// happened there yet.
+/// Pins the history from revision `from` on. Returns `None` if `from` is a future revision.
 fn view_from(shared: &Arc<Shared>, from: i64) -> Result<Option<View>, Rejection> {
     let state = shared.state.read();
     let published = state.published;
@@ -187,8 +185,7 @@ fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<
         if versions.len() == max {
             return None;
         }
-        // The lock is released between slices: what is written meanwhile lies behind
-        // the end.
+        // The lock is released between slices: versions written meanwhile are after `end`.
         let state = shared.state.read();
         let keys = (&*from, range.to.as_deref());
         next = state.keyspace.versions(keys, (since, end), max, &mut versions);
@@ -197,7 +194,7 @@ fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<
     Some(versions)
 }
 
-/// Reads the rows of all versions that a range has from a revision on.
+/// Reads the rows of the sorted `versions` into one batch of events.
 fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
     let mut piece = Piece::new(bytes_max, VERSIONS_MAX);
     for (at, version) in versions.iter().enumerate() {
@@ -217,7 +214,7 @@ fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -
     piece.end(view.published.revision + 1)
 }
 
-/// Reads all rows, and keeps those of a range.
+/// Scans all rows of `revisions`, and returns one batch of the events within `range`.
 fn scan(
     rows: WholeRows<'_>,
     range: &KeyRange,
@@ -242,8 +239,7 @@ fn scan(
     piece.end(next)
 }
 
-/// The index knows where the versions of a key are: the rows between are none
-/// of its history.
+/// Returns the next batch of one key's events. The index has its versions, so no scan is needed.
 fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: Bounds) -> History {
     let newest = view.published.revision;
     let mut next = newest + 1;
@@ -265,7 +261,7 @@ fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: Bounds
     History { next: history.next.min(Revision(next)), ..history }
 }
 
-/// What a key held before a revision.
+/// Returns a key's version just before `revision`; `None` if it is missing or compacted.
 pub(crate) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
     let view = shared.view(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
     view.source().get(key)

@@ -1,9 +1,9 @@
 //! Range: the live keys of a range at one revision.
 //!
-//! Keys come in their natural order, so the usual request stops as soon as it
-//! has enough. Another order or a bound on revisions needs a look at all keys,
-//! of which only those stay in memory that the limit may still admit. Only a sort by value
-//! fetches the rows of the others. A sort target without an order sorts in ascending order.
+//! The index has keys in ascending order, so the usual request stops as soon as it has enough.
+//! Another sort order or a filter on revisions has to visit all keys, but keeps only those in
+//! memory that can still be within the limit. Only a sort by value fetches the rows of the other
+//! keys. A sort target without an order sorts in ascending order.
 
 use std::cmp::Reverse;
 
@@ -25,7 +25,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-/// What a request wants done with the keys of its range.
+/// The validated sort order, filters and limit of a range request.
 pub(in crate::store) struct Plan<'a> {
     request: &'a RangeRequest,
     order: SortOrder,
@@ -42,7 +42,7 @@ impl<'a> Plan<'a> {
         Ok(Plan { request, order, target, limit })
     }
 
-    /// Whether all keys must be seen before any can be left out.
+    /// Returns whether a sort or filter needs all keys of the range, before the limit can apply.
     fn is_whole(&self) -> bool {
         let is_natural = self.target == SortTarget::Key && self.order != SortOrder::Descend;
         !is_natural || self.bounds_mod() || self.bounds_create()
@@ -56,13 +56,14 @@ impl<'a> Plan<'a> {
         (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
     }
 
-    /// Whether more than key and `mod_revision` decides which keys to answer, or in what order.
+    /// Returns whether the sort or filter needs more of each key than its name and `mod_revision`.
     fn needs_heads(&self) -> bool {
         let by_index = matches!(self.target, SortTarget::Key | SortTarget::Mod);
         !by_index || self.bounds_create()
     }
 
-    /// Whether the answer needs the rows of its keys.
+    /// Returns whether the rows must be read, for the values in the response or for a sort by
+    /// value.
     pub(in crate::store) fn shows_values(&self) -> bool {
         !self.request.keys_only || self.sorts_values()
     }
@@ -71,7 +72,7 @@ impl<'a> Plan<'a> {
         self.target == SortTarget::Value
     }
 
-    /// Whether every row of the range is in memory for the answer.
+    /// Returns whether the response holds every row of the range: there is no limit and no filter.
     pub(in crate::store) fn holds_all_rows(&self) -> bool {
         self.limit == 0 && self.shows_values() && !self.bounds_mod() && !self.bounds_create()
     }
@@ -84,7 +85,7 @@ impl<'a> Plan<'a> {
         within(revision, self.request.min_create_revision, self.request.max_create_revision)
     }
 
-    /// How many keys are in memory at most, besides the part that is being looked at.
+    /// Returns the most keys that the request keeps in memory, besides the current slice.
     pub(in crate::store) fn keys_held(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
@@ -119,7 +120,7 @@ impl<'a> Plan<'a> {
         (chosen, seen)
     }
 
-    /// Gives each key its head, and its row if the values are sorted.
+    /// Fills in each key's metadata, and its row if the request sorts by value.
     fn complete(&self, source: Source<'_>, part: &mut [Pick]) {
         if self.target != SortTarget::Value && part.iter().all(|pick| pick.head.is_some()) {
             return;
@@ -135,8 +136,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Adds later keys, and drops those that the limit can no longer admit. One more than the limit
-    /// stays, which shows that there are more.
+    /// Appends `later` to `chosen`, and drops the keys that can no longer be within the limit. One
+    /// key more than the limit stays, to show that there are more.
     fn add(&self, chosen: &mut Vec<Pick>, mut later: Vec<Pick>) {
         if chosen.is_empty() {
             *chosen = later;
@@ -158,7 +159,7 @@ impl<'a> Plan<'a> {
         self.target == SortTarget::Key && self.order == SortOrder::Descend
     }
 
-    /// Keys that are equal in the order stay in their natural order.
+    /// Sorts keys as the request asks. Keys that tie stay in ascending key order.
     fn sort(&self, picks: &mut [Pick]) {
         let head = |pick: &Pick| pick.head.unwrap_or_default();
         match self.target {
@@ -180,7 +181,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Cuts to the limit; whether there was more.
+    /// Truncates `items` to the request's limit. Returns whether any item was removed.
     fn cut<T>(&self, items: &mut Vec<T>) -> bool {
         let more = self.limit > 0 && items.len() > self.limit;
         if more {
@@ -194,12 +195,12 @@ fn within(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
 
-/// Whether a request can be understood.
+/// Checks that a request's sort order and sort target are known.
 pub(crate) fn check(request: &RangeRequest) -> Result<(), Rejection> {
     Plan::new(request).map(|_| ())
 }
 
-/// How many keys are looked at, at most.
+/// Returns the most live keys that a request visits; `usize::MAX` if it needs the whole range.
 pub(crate) fn keys_looked_at(request: &RangeRequest) -> usize {
     match Plan::new(request) {
         Ok(plan) if !plan.is_whole() && plan.limit > 0 => plan.limit.saturating_add(1),
@@ -208,8 +209,7 @@ pub(crate) fn keys_looked_at(request: &RangeRequest) -> usize {
     }
 }
 
-/// Carries out a request at the revision of the source; `revision` is what the
-/// header says.
+/// Runs a range request at the revision of `source`. `revision` goes into the response header.
 pub(crate) fn answer(
     source: Source<'_>,
     request: &RangeRequest,
@@ -231,13 +231,13 @@ pub(crate) fn answer(
     response.more = plan.cut(&mut picks);
     response.kvs = if by_body { full(source, picks) } else { heads(source, picks) };
     for kv in response.kvs.iter_mut().filter(|_| request.keys_only && by_body) {
-        // A part of the row would keep all of it in memory.
+        // Copy the key: a slice of the row would keep the whole row in memory.
         (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
     }
     Ok(response)
 }
 
-/// Keys with all they hold.
+/// Returns the complete `KeyValue` of each pick, fetching rows where needed.
 pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     for part in picks.chunks_mut(SLICE_KEYS_MAX) {
         if !source.goes_on() {
@@ -249,7 +249,7 @@ pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     bodies.map(body::decode).collect()
 }
 
-/// Keys without their values.
+/// Returns the `KeyValue` of each pick without its value, for `keys_only`.
 pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     let mut kvs = Vec::with_capacity(picks.len());
     for part in parts(&mut picks) {
@@ -264,7 +264,7 @@ pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     kvs
 }
 
-/// The key is that of the index, so that the row is freed.
+/// Builds a `KeyValue` without a value. It uses the index's copy of the key, so the row is freed.
 fn take_head(pick: &mut Pick) -> KeyValue {
     let (create_revision, version, lease) = match (pick.head, pick.body.take()) {
         (Some(head), _) => (head.create_revision, head.version, head.lease),
@@ -277,7 +277,7 @@ fn take_head(pick: &mut Pick) -> KeyValue {
     KeyValue { key, create_revision, mod_revision, version, lease, value: Bytes::new() }
 }
 
-/// The answer about one key.
+/// Builds the response for one key from its row. `body` is `None` if the key does not exist.
 pub(crate) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64) -> RangeResponse {
     let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
     if let Some(body) = body {
@@ -295,12 +295,12 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
         && Plan::new(request).is_ok_and(|plan| !plan.bounds_mod() && !plan.bounds_create())
 }
 
-/// Whether keys come in their natural order and nothing else is asked for.
+/// Returns whether a request wants ascending key order, with no filter on revisions.
 pub(crate) fn is_natural(request: &RangeRequest) -> bool {
     Plan::new(request).is_ok_and(|plan| !plan.is_whole())
 }
 
-/// Whether a request asks for whole rows in their natural order.
+/// Returns whether a request wants keys with values in ascending key order, without a filter.
 pub(crate) fn is_list(request: &RangeRequest) -> Result<bool, Rejection> {
     check(request)?;
     Ok(is_natural(request) && !request.keys_only && !request.count_only)

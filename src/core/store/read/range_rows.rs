@@ -1,12 +1,10 @@
-//! [`RangeRows`]: a long list, measured before it is read, and read while it is
-//! sent.
+//! [`RangeRows`]: a long range response, which is measured first and read while it is sent.
 //!
-//! The answer to a range is one message, and its length goes before it. The
-//! index knows how long every row is, so a list is measured without a
-//! look at its rows; then it is walked a second time, at the same revision,
-//! chunk by chunk. However long it is, no more than a chunk is in memory, and
-//! however long its client takes, space is purged meanwhile (`pins.rs`). And
-//! since a row is a `KeyValue` as it goes on the wire, nothing is decoded.
+//! A range response is one gRPC message, which begins with its length. The index knows the length
+//! of every row, so the response is measured without reading its rows. Then the range is scanned a
+//! second time, at the same revision, chunk by chunk. Only one chunk is in memory at a time, and
+//! purges continue however long the client takes (`pins.rs`). A row is a `KeyValue` in its wire
+//! encoding, so nothing is decoded.
 
 use std::sync::Arc;
 
@@ -22,22 +20,23 @@ use crate::store::schema::signed;
 use crate::store::view::{ListView, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-/// The tag of a key in a `RangeResponse`: field 2, with a length.
+/// The protobuf tag of the field `kvs` in a `RangeResponse`: field 2, length-delimited.
 const KVS: u8 = 0x12;
 
-/// A list at one revision. A clone reads the same bytes from the same place.
+/// A reader that encodes a range response at one revision while it is sent. A clone reads the same
+/// bytes from the same position.
 #[derive(Clone)]
 pub struct RangeRows {
     view: Arc<ListView>,
-    /// What was current when it began.
+    /// The store's revision when the request began, for the response header.
     revision: i64,
     cursor: Cursor,
     keys_only: bool,
     /// The length of the longest row.
     longest: usize,
-    /// Rows not read yet.
+    /// The number of rows not read yet.
     left: usize,
-    /// Bytes of all rows, and of those that were read.
+    /// The encoded length of all rows. `read` counts the bytes that were read so far.
     bytes: usize,
     read: usize,
     count: i64,
@@ -45,7 +44,7 @@ pub struct RangeRows {
 }
 
 impl RangeRows {
-    /// Measures a list of rows or keys in their natural order.
+    /// Measures the response to a range in ascending key order, with or without values.
     pub(crate) fn new(view: &View, request: &RangeRequest) -> RangeRows {
         let range = KeyRange::new(&request.key, &request.range_end);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -86,7 +85,7 @@ impl RangeRows {
         }
     }
 
-    /// The answer without its keys.
+    /// Returns the response without its `kvs`: the header, `more` and `count`.
     pub fn frame(&self) -> RangeResponse {
         let header = header(self.revision);
         RangeResponse { header, kvs: Vec::new(), more: self.more, count: self.count }
@@ -97,7 +96,7 @@ impl RangeRows {
         self.left
     }
 
-    /// The length of all keys as encoded in the answer.
+    /// Returns the encoded length of the response's `kvs`, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -108,11 +107,12 @@ impl RangeRows {
         self.longest
     }
 
-    /// Appends the next keys as encoded in the answer, about so many bytes of
-    /// them; false if those were the last.
+    /// Appends about `bytes_target` bytes of the next keys, encoded as in a `RangeResponse`.
+    /// Returns whether more keys remain.
     ///
     /// # Errors
-    /// The space was needed, and the client had read nothing for long.
+    /// A purge has removed the revision's rows, for example because space was short and the client
+    /// had stopped reading.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let read = self.view.read()?;
         let begin = out.len();
@@ -140,7 +140,7 @@ impl RangeRows {
     }
 }
 
-/// The length of a field with a message of this length.
+/// Returns the encoded length of a protobuf field that holds a message of `row` bytes.
 pub(super) fn framed(row: usize) -> usize {
     1 + encoded_len_varint(row as u64) + row
 }

@@ -20,13 +20,13 @@ use crate::store::view::{Shared, Source, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kat_proto::mvccpb::KeyValue;
 
-/// Keys in the first piece.
+/// The number of keys in the first chunk of a RangeStream, as in etcd.
 const FIRST_KEYS: i64 = 10;
 
-/// The pieces of a range.
+/// A range response that is read in chunks, one for each message of a RangeStream.
 pub struct RangeStream {
     shared: Arc<Shared>,
-    /// What was current when it began.
+    /// The store's revision when the stream began, for the header of the last chunk.
     revision: i64,
     at: i64,
     pieces: Pieces,
@@ -39,7 +39,7 @@ enum Pieces {
 }
 
 impl RangeStream {
-    /// Begins to read.
+    /// Begins a stream at the revision of `view`, with chunks of about `bytes_target` bytes.
     pub(crate) fn new(view: &View, request: &RangeRequest, bytes_target: usize) -> RangeStream {
         let pieces = if is_natural(request) || request.count_only {
             Pieces::InOrder(InOrder::new(view.source(), request, bytes_target))
@@ -50,10 +50,11 @@ impl RangeStream {
         RangeStream { shared, revision, at: view.at, pieces, is_done: false }
     }
 
-    /// The next piece: only the last has header (revision), `more` and `count`.
+    /// Returns the next chunk, or `None` after the last. Only the last chunk has the header, `more`
+    /// and `count`.
     ///
     /// # Errors
-    /// The revision was compacted since the piece before.
+    /// The revision was compacted since the previous chunk.
     pub fn next_piece(&mut self) -> Result<Option<RangeResponse>, Rejection> {
         if self.is_done {
             return Ok(None);
@@ -74,18 +75,18 @@ impl RangeStream {
     }
 }
 
-/// What the last piece says besides its keys.
+/// The fields that only the last chunk of a stream has.
 struct End {
     more: bool,
     count: i64,
 }
 
-/// Keys in their natural order.
+/// The state of a stream whose keys are in ascending order, and so need no sort.
 struct InOrder {
     cursor: Cursor,
-    /// Keys that may still be sent; `None` is no limit.
+    /// The number of keys that the request's limit still allows; `None` is no limit.
     left: Option<usize>,
-    /// Keys in the next piece; a negative number is no limit, as in the request.
+    /// The number of keys in the next chunk; a negative number is no limit, as in the request.
     keys: i64,
     bytes_target: usize,
     count: i64,
@@ -143,8 +144,8 @@ impl InOrder {
     }
 }
 
-/// How many keys the next piece has: twice or half as many, if the last one took
-/// far too little or too much.
+/// Returns the number of keys for the next chunk: twice or half as many as before, if the last
+/// chunk's `bytes` were far below or above `target`.
 fn next_keys(keys: i64, bytes: usize, target: usize) -> i64 {
     match keys {
         keys if bytes < target / 2 => keys.saturating_mul(2),

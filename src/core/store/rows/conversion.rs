@@ -1,7 +1,7 @@
-//! Splits the large rows that were written before format 4, beside the applier.
+//! Converts large rows from before storage format 4 to a stub and a value, while the applier runs.
 //!
-//! A step splits the next rows, has the engine drop their old copies, and only then records where
-//! it has ended. So the conversion needs the space of one step, and a crash repeats one step.
+//! A step splits the next rows, has the engine drop their old copies, and only then records its end
+//! position. So the conversion needs the disk space of one step, and a crash repeats one step.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,17 +13,18 @@ use crate::store::reader::Reader;
 use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
 use crate::store::view::Shared;
 
-/// The bytes that a step reads. The next flush waits for it.
+/// The bytes that one step of the conversion reads. The next flush waits for the step.
 pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
-/// Smaller steps would mostly rewrite the tables at their ends.
+/// The smallest step, in bytes. A smaller step would mostly rewrite the SST files at its two ends.
 const STEP_BYTES_MIN: u64 = 4 << 20;
 
 impl Reader {
-    /// Takes a step of about so many bytes, if one is due and the disk has room. Returns whether
-    /// the next one may follow at once. One thread at a time may call it.
+    /// Splits the large rows among the next `bytes_max` bytes, if a conversion is due and the disk
+    /// has room. Returns whether the next step may follow at once. One thread at a time may call
+    /// this.
     #[doc(hidden)]
     pub fn convert(&self, bytes_max: usize) -> bool {
-        // Held, so that the store may be replaced meanwhile.
+        // Clone the `Arc`, so that the store can be replaced during the step.
         let shared = Arc::clone(&self.shared());
         let engine = &shared.engine;
         if shared.is_converted.load(Ordering::Relaxed)
@@ -74,7 +75,7 @@ impl Reader {
         next != ALL_CONVERTED
     }
 
-    /// Tells whether the last step was left out for lack of disk space.
+    /// Returns whether the conversion of large rows skipped its last step for lack of disk space.
     #[doc(hidden)]
     pub fn conversion_waits(&self) -> bool {
         self.shared().conversion_waits.load(Ordering::Relaxed)
@@ -86,7 +87,7 @@ impl Shared {
         let state = self.state.read();
         let (in_use, split) = (state.in_use().unsigned_abs(), state.keyspace.split.whole);
         drop(state);
-        // A store of less than a step has little to gain, and so has one with few whole rows.
+        // A store smaller than one step has little to gain, and so has one with few unsplit rows.
         let waits = STEP_BYTES as u64 <= in_use && split + STEP_BYTES_MIN <= in_use;
         if !self.conversion_waits.swap(waits, Ordering::Relaxed) && waits {
             tracing::warn!(
@@ -96,7 +97,7 @@ impl Shared {
         }
     }
 
-    /// Writes the new form of a row, unless a purge has taken its version out of the index.
+    /// Writes the split form of a row, unless a purge has removed its version from the index.
     fn replace_row(&self, (key, version): (&[u8], Version), batch: Batch, sizes: SplitBytes) {
         let _purging = self.purging.lock();
         let mut state = self.state.write();

@@ -5,7 +5,7 @@
 
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// The factors for 1, 2, 4, … bytes.
+/// The polynomials by which appending 1, 2, 4, … bytes multiplies a CRC.
 const FACTORS: [u32; 32] = {
     let (mut factors, mut at) = ([1 << (31 - 8); 32], 1);
     while at < factors.len() {

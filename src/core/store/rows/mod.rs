@@ -1,4 +1,4 @@
-//! The rows of keys, as the engine has them.
+//! The stored form of each key's versions: whole rows, or stubs with compressed values.
 //!
 //! From format 4 on, a large row is split. The family `values` has the row, compressed, and
 //! `revisions` has a stub with all that the index, a purge and a hash need. So none of these reads

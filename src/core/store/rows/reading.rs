@@ -13,23 +13,25 @@ use crate::store::outcome::Damaged;
 use crate::store::schema::{REVISIONS, RevisionKey, VALUES, number, revision_start};
 use crate::store::view::Shared;
 
-/// The bytes of stubs, and of the rows between them, whose values one scan reads.
+/// The bytes of stubs, and of the small rows between them, that are buffered before one scan reads
+/// their values.
 const JOINED_BYTES: usize = 32 << 10;
-/// The bytes of those values. A scan that its engine ends early still visits all of them.
+/// The most bytes of values that one scan reads for buffered stubs. A scan that its engine ends
+/// early still visits all those values.
 const JOINED_VALUE_BYTES: usize = 8 << 20;
 /// The number of stubs from which their values are read in large blocks.
 const LONG_SCAN_ROWS: usize = 128;
 
-/// The key of a row, and the length that the index has for it.
+/// A row to fetch: its key, and its length according to the index.
 pub(in crate::store) type Wanted = (RevisionKey, usize);
 
-/// The first key, and the one before which a scan ends.
+/// The bounds of a scan: the first row key, and the exclusive end, if any.
 type Span<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// Takes a key, its row in `revisions`, and that in `values` if there is one.
+/// A callback that gets a row key, its row in `revisions`, and its row in `values` if there is one.
 type VisitJoined<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
 
-/// Takes a key, its row in `revisions`, and the value of a stub that the scan has verified.
+/// A callback that gets a row key, its row in `revisions`, and for a stub the verified value.
 type VisitVerified<'a> = dyn FnMut(&[u8], &[u8], Option<Value<'_>>) -> ControlFlow<()> + 'a;
 
 /// The value of a stub: as it is in `values`, and as the whole row.
@@ -38,7 +40,7 @@ struct Value<'a> {
     whole: &'a [u8],
 }
 
-/// The rows of a store.
+/// A reader that joins stubs with their values, on a live engine or on an engine snapshot.
 #[derive(Clone, Copy)]
 pub(in crate::store) enum WholeRows<'a> {
     Live(&'a dyn Engine),
@@ -46,7 +48,7 @@ pub(in crate::store) enum WholeRows<'a> {
 }
 
 impl WholeRows<'_> {
-    /// Returns one row.
+    /// Returns the whole row with this key, decompressed if it is split.
     pub(in crate::store) fn get(self, key: &[u8]) -> Option<Bytes> {
         let row = self.get_in(REVISIONS, key)?;
         if !is_stub(&row) {
@@ -55,12 +57,12 @@ impl WholeRows<'_> {
         Some(self.unpack(key, self.get_in(VALUES, key)?))
     }
 
-    /// Visits rows in their order. Those of keys outside a range may be stubs.
+    /// Visits whole rows in revision order. Rows of keys outside the range `of` may stay stubs.
     pub(in crate::store) fn scan(self, span: Span<'_>, of: Option<&KeyRange>, to: &mut Visit<'_>) {
         self.try_scan(span, of, to).unwrap_or_else(|why| self.fail(&why));
     }
 
-    /// Does the same, and returns the damage of a value that differs from its stub.
+    /// Visits rows like `scan`, but returns an error if a value does not match its stub.
     pub(in crate::store) fn try_scan(
         self,
         span: Span<'_>,
@@ -107,7 +109,7 @@ impl WholeRows<'_> {
         checked
     }
 
-    /// Compares the stubs up to a revision with their values, in slices.
+    /// Verifies the values of all stubs up to revision `last`, in throttled slices.
     pub(in crate::store) fn check(
         self,
         last: i64,
@@ -134,7 +136,7 @@ impl WholeRows<'_> {
         wants: &dyn Fn(&[u8], &[u8]) -> bool,
         visit: &mut VisitJoined<'_>,
     ) {
-        // The family of a waiting row tells whether it needs its value.
+        // A buffered row is filed under `VALUES` if its value has to be read.
         let (mut waiting, mut value_bytes) = (Batch::default(), 0);
         self.scan_in(REVISIONS, span, &mut |key, row| {
             if waiting.is_empty() {
@@ -159,7 +161,7 @@ impl WholeRows<'_> {
         let (Break(()) | Continue(())) = self.join_part(&mut waiting, visit);
     }
 
-    /// Takes the waiting rows, and visits them during one scan of their values.
+    /// Empties the buffer `waiting`, and visits its rows during one scan of their values.
     fn join_part(self, waiting: &mut Batch, visit: &mut VisitJoined<'_>) -> ControlFlow<()> {
         if waiting.is_empty() {
             return Continue(());
@@ -176,7 +178,7 @@ impl WholeRows<'_> {
                 return visit(key, row, None);
             }
             match found.map(Bytes::copy_from_slice).or_else(|| self.get_in(VALUES, key)) {
-                // A purge has removed both since the stub was read.
+                // A purge has removed the stub and its value since the stub was read.
                 None if self.get_in(REVISIONS, key).is_none() => Continue(()),
                 packed => visit(key, row, packed),
             }
@@ -240,7 +242,7 @@ impl Shared {
         WholeRows::Live(&*self.engine)
     }
 
-    /// Returns many rows. The stub of a large one is not read.
+    /// Returns the whole rows for `wanted`, in order. A large row is read without its stub.
     pub(in crate::store) fn get_many(&self, wanted: &[Wanted]) -> Vec<Option<Bytes>> {
         if 1 < wanted.len() && self.engine.is_cold() {
             self.prefetch(wanted);

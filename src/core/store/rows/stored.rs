@@ -1,4 +1,4 @@
-//! [`Stored`]: a whole row or a stub; and the making of a stub and its value (`schema.rs`).
+//! [`Stored`]: a whole row or a stub. Also splits a row into a stub and a value (`schema.rs`).
 
 use std::ops::{AddAssign, SubAssign};
 
@@ -11,16 +11,16 @@ use crate::engine::Batch;
 use crate::store::body::Body;
 use crate::store::schema::{REVISIONS, VALUES, Version};
 
-/// The length from which a row is split. Readers do not depend on it.
+/// The length in bytes from which a row is split. Readers accept either form at any length.
 pub(super) const LARGE_BYTES: usize = 2048;
-/// The first byte of a stub. It is the tag of no field.
+/// The first byte of a stub. No protobuf field has this tag, so no whole row begins with it.
 const STUB: u8 = 0;
-/// LZ4 expands no byte to more.
+/// The highest ratio by which LZ4 decompression can expand data.
 const EXPANSION_MAX: usize = 255;
 
-/// The value of a row of `revisions`.
+/// A parsed row of `revisions`: either a whole `KeyValue`, or the stub of a large one.
 pub(in crate::store) struct Stored<'a> {
-    /// The fields; a stub has no value.
+    /// The fields of the `KeyValue`. For a stub, the value is empty.
     pub(in crate::store) body: Body<'a>,
     bytes: &'a [u8],
     stub: Option<Stub>,
@@ -33,7 +33,7 @@ struct Stub {
     packed_len: u32,
 }
 
-/// The bytes of split rows: as quotas count them, and in the engine.
+/// The bytes of split rows: uncompressed, as quotas count them, and as stored in the engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::store) struct SplitBytes {
     pub(in crate::store) whole: u64,
@@ -53,7 +53,7 @@ impl SubAssign for SplitBytes {
 }
 
 impl<'a> Stored<'a> {
-    /// Returns `None` for bytes that are no row.
+    /// Parses a whole row or a stub; `None` if the bytes are neither.
     pub(in crate::store) fn parse(bytes: &'a [u8]) -> Option<Stored<'a>> {
         if !is_stub(bytes) {
             return Some(Stored { body: Body::parse(bytes)?, bytes, stub: None });
@@ -92,7 +92,8 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// Returns the whole row in a value of `values`; `None` unless this is the stub of that row.
+    /// Decompresses this stub's row from `values`. Returns `None` if the row does not match the
+    /// stub, or if this is not a stub.
     pub(in crate::store) fn unpack(&self, packed: Bytes) -> Option<Bytes> {
         let stub = self.stub.filter(|stub| {
             packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
@@ -121,7 +122,8 @@ pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
     row.first() == Some(&STUB)
 }
 
-/// Writes a row as a stub and a value; `None` if it is too small for that, or mostly a key.
+/// Writes a row as a stub and a compressed value. Writes nothing and returns `None` if the row is
+/// too small to split, or is mostly its key.
 pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Option<SplitBytes> {
     let len = u32::try_from(row.len()).ok().filter(|_| LARGE_BYTES <= row.len())?;
     let body = Body::parse(row).filter(|body| body.key.len() < body.value.len())?;
@@ -165,7 +167,7 @@ fn pack(row: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the row in a value of `values`; `None` if there is none in it.
+/// Decompresses a row that is stored in `values`; `None` if the bytes are malformed.
 pub(in crate::store) fn unpack(mut packed: Bytes) -> Option<Bytes> {
     let len = packed.try_get_u32().ok()? as usize;
     if len == packed.len() {

@@ -15,51 +15,53 @@ use crate::store::reader::Reader;
 use crate::store::schema::{LEASES, META, ROLE, USER, meta, number, pair};
 use kat_proto::kat::archive::{Accounts, Row};
 
-/// The bytes of rows between two checks whether a snapshot has to end.
+/// The bytes of rows that a snapshot reads between two checks for cancellation.
 const CHECK_EVERY_BYTES: usize = 1 << 20;
 
-/// The parts of a store that have no history.
+/// A store's revision, leases, users and roles at one entry: the state that has no history.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cut {
-    /// The last entry that the store holds.
+    /// The index of the last applied entry.
     pub index: u64,
     /// The revision of the keyspace.
     pub revision: i64,
-    /// The TTL of each lease, as granted.
+    /// The granted TTL of each lease in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
     /// Users and roles, as in a snapshot.
     pub accounts: Accounts,
 }
 
-/// The error of a snapshot that gives way, because it keeps deleted rows on a nearly full disk. The
-/// next attempt must not give way: the disk may stay like that.
+/// The error of a snapshot that was aborted because it keeps deleted rows on a nearly full disk.
+/// The next attempt must not allow postponing, because the disk may stay nearly full.
 #[derive(Debug, thiserror::Error)]
 #[error("the disk of the store is nearly full, and deleted data is removed first")]
 pub struct Postponed;
 
 impl Postponed {
-    /// Tells whether it is the cause of an error.
+    /// Returns whether `error` wraps a `Postponed`.
     pub fn causes(error: &io::Error) -> bool {
         matches!(error.get_ref(), Some(cause) if cause.is::<Postponed>())
     }
 }
 
 impl Reader {
-    /// Returns the cut at the last entry that the engine has, which readers may not see yet.
+    /// Returns the revision, leases and users at the engine's last entry, which readers may not see
+    /// yet.
     #[doc(hidden)]
     pub fn cut(&self) -> Cut {
         let shared = Arc::clone(&self.shared());
         Rows(&*shared.engine.freeze()).cut()
     }
 
-    /// Hands a cut to `take`, with a function that writes the snapshot at that cut, without a hash.
-    /// That function fails once the pace of the reader has ended.
+    /// Calls `take` with the current `Cut`, and with a function that writes the snapshot at that
+    /// entry, without a hash. That function fails once the reader's pace callback returns false.
     #[doc(hidden)]
     pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(Cut, &mut WriteSnapshot<'_>)) {
         self.scheduled_snapshot(false, take);
     }
 
-    /// Does the same for a snapshot that can be repeated, and so may fail with [`Postponed`].
+    /// Works like `cut_and_snapshot`. With `may_postpone`, the snapshot may fail with
+    /// [`Postponed`].
     #[doc(hidden)]
     pub fn scheduled_snapshot(
         &self,
@@ -86,14 +88,15 @@ impl Reader {
     }
 }
 
-/// Writes a snapshot to a sink.
+/// A function that writes a snapshot to a sink.
 pub type WriteSnapshot<'a> = dyn FnMut(&mut dyn Write) -> io::Result<()> + 'a;
 
-/// Rows whose scans end early once a check has failed.
+/// An engine snapshot whose scans call `check` regularly, and end early once it fails.
 struct Paced<'a> {
     frozen: &'a dyn Frozen,
     check: &'a dyn Fn() -> io::Result<()>,
-    /// The bytes since the last check, in all scans: that of the values runs within another.
+    /// The bytes read since the last check, over all scans: the scan of values is nested in
+    /// another.
     unchecked: Cell<usize>,
     failure: RefCell<Option<io::Error>>,
 }

@@ -1,8 +1,7 @@
-//! Reads a snapshot without making a store of it: whether it can be imported, and what it
-//! holds.
+//! Validates a snapshot and summarizes its contents, without importing it.
 //!
-//! All checks are those of the import, whose rows are looked at here and then dropped, so that
-//! memory does not grow with the file. What the caller collects is its own matter.
+//! The checks are those of the import. The imported rows are inspected and then dropped, so memory
+//! does not grow with the file, apart from what the caller collects.
 
 use std::io::{Read, Seek};
 
@@ -15,37 +14,37 @@ use crate::store::outcome::ImportError;
 use crate::store::schema::{AUTH, REVISIONS, Version, number};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
-/// What a snapshot holds.
+/// A summary of a snapshot's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Examined {
     /// The revision of the keyspace.
     pub revision: i64,
-    /// The versions of all keys, deletions included.
+    /// The number of versions of all keys, deletions included.
     pub versions: u64,
-    /// Whether accounts are enforced.
+    /// Whether authentication is enabled.
     pub is_auth_on: bool,
-    /// Counts the changes of accounts.
+    /// The auth revision, which rises with each change of users, roles or permissions.
     pub auth_revision: u64,
     /// The names of all users, in order.
     pub users: Vec<String>,
 }
 
-/// A change of a key.
+/// One version of a key in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyVersion<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value.
+    /// The key's value in this version.
     pub value: &'a [u8],
-    /// When it was created.
+    /// The revision at which the key was created.
     pub create_revision: i64,
-    /// Counts its changes since then; 0 if this change deletes it.
+    /// The number of puts since the key's creation, including the first; 0 for a deletion.
     pub version: i64,
-    /// Its lease, or 0.
+    /// The ID of the key's lease, or 0.
     pub lease: i64,
 }
 
-/// Takes the changes of keys in the order of their revisions.
+/// A callback that gets the versions of all keys, in the order of their revisions.
 pub type VisitKey<'a> = dyn FnMut(KeyVersion<'_>) + 'a;
 
 /// Reads a snapshot as an import does, and writes nothing.

@@ -23,14 +23,15 @@
 //!                  storageVersion                as text
 //! ```
 //!
-//! All of it comes from one frozen engine, and an entry is one batch: the file is
-//! exactly as of the entry that it names, and writes go on meanwhile.
+//! All rows come from one engine snapshot, and an entry is one batch. So the file is exactly as of
+//! the entry that it names, while writes continue.
 //!
-//! etcd refuses a file of a newer version. So if the data came from an older etcd, a file has that
-//! version as those of its cluster and its storage. Newer versions upgrade it when they start.
+//! etcd refuses a file of a newer version. So if the data came from an older etcd, the file names
+//! that older version as its cluster and storage version. Newer versions upgrade it when they
+//! start.
 //!
-//! This is all that a store consists of, apart from the id of its cluster, which the
-//! reader of the file must know (`import.rs`).
+//! The file has the store's whole state, except the cluster ID, which the importer must know
+//! (`import.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -62,31 +63,31 @@ pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64, i64) -> W
     bolt::write(|file| rows.fill(file, Recipient::Any), |bytes| begin(bytes, revision))
 }
 
-/// The reader of a snapshot.
+/// The kind of program that will read a snapshot, which decides the rows that it gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipient {
     /// A restore, or a member of kat that was taken over.
     Any,
     /// A member of kat, which must know the format of the cluster.
     Member,
-    /// A member of the cluster's version, which keeps the file as its database. It gets no rows
-    /// that it would not update.
+    /// A stock etcd member of the cluster's version, which keeps the file as its database. It gets
+    /// no rows that it would not keep up to date.
     StockMember,
 }
 
-/// Takes the rows of a snapshot in order: a bbolt file, or a stream (`stream.rs`).
+/// A sink for a snapshot's buckets and rows, in order: a bbolt file, or a stream (`stream.rs`).
 pub(crate) trait Buckets {
-    /// A bucket and all that is in it.
+    /// Writes the bucket `name`, whose rows `fill` writes.
     fn bucket(
         &mut self,
         name: &[u8],
         fill: impl FnOnce(&mut Self) -> io::Result<()>,
     ) -> io::Result<()>;
 
-    /// A row of the bucket.
+    /// Writes a row into the current bucket.
     fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()>;
 
-    /// Tells whether only the lengths of values count.
+    /// Returns whether this pass only measures the file, so that only the lengths of values matter.
     fn is_measuring(&self) -> bool {
         false
     }
@@ -110,12 +111,12 @@ impl Buckets for Writer<'_> {
     }
 }
 
-/// The rows of a frozen store.
+/// An exporter that converts the rows of an engine snapshot to etcd's buckets.
 #[derive(Clone, Copy)]
 pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
 
 impl Rows<'_> {
-    /// Writes all buckets. Their names ascend.
+    /// Writes all buckets, in ascending order of their names.
     pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
         let mut members = self.members()?;
         let origin = self.0.get(META, meta::ORIGIN);
@@ -180,7 +181,8 @@ impl Rows<'_> {
         self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row))
     }
 
-    /// The format, and which version of kat reads it: a version that does not, says so.
+    /// Writes the storage format and the kat version that introduced it, so that an older version
+    /// can say why it refuses the snapshot.
     fn write_format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
         let is_named = |format: &u32| match recipient {
             Recipient::StockMember => false,
@@ -219,12 +221,13 @@ impl Rows<'_> {
         rows.iter().try_for_each(|(name, row)| file.put(name, row))
     }
 
-    /// Whether the last purge has left rows for this member's lists. It then counts as unfinished.
+    /// Returns whether the last purge kept rows for this member's unfinished range responses. The
+    /// snapshot then reports that purge as unfinished.
     fn has_leftovers(self) -> bool {
         self.number(META, meta::LEFTOVERS).is_some_and(|left| left != 0)
     }
 
-    /// Returns the last version of each key that the revision of the last compaction has put.
+    /// Returns the last version of each key that was put at the compact revision.
     fn last_versions_at_compaction(self) -> BTreeMap<Vec<u8>, Version> {
         let mut last = BTreeMap::new();
         let Some(compacted) = self.number(META, meta::SCHEDULED) else { return last };
@@ -309,7 +312,7 @@ impl Rows<'_> {
                 file.put(name.as_bytes(), &key[..len])?;
             }
         }
-        // That of the cluster, from 3.6 on: so it is with etcd.
+        // As in etcd, the storage version is the cluster version, and exists from 3.6 on.
         if let Some(version) = members.version().filter(|_| version >= Some((3, 6))) {
             file.put(b"storageVersion", version.as_bytes())?;
         }
@@ -317,7 +320,7 @@ impl Rows<'_> {
     }
 }
 
-/// The key of a revision, and its length.
+/// Encodes a version as a key of etcd's bucket `key`. Returns the buffer and the length used.
 fn revision_key(version: Version) -> ([u8; 18], usize) {
     let mut key = [b't'; 18];
     key[..8].copy_from_slice(&version.main.to_be_bytes());
@@ -326,7 +329,7 @@ fn revision_key(version: Version) -> ([u8; 18], usize) {
     (key, if version.deleted { 18 } else { 17 })
 }
 
-/// The revision of a key, as above.
+/// Parses a version from a key of etcd's bucket `key`.
 pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
@@ -339,7 +342,7 @@ pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
     Some(Version { main: i64::from_be_bytes(*main), sub, deleted })
 }
 
-/// Ids of a different number of digits sort otherwise than as numbers.
+/// Writes the members, sorted by their hexadecimal IDs as text, which differs from numeric order.
 fn write_members(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
     let rows = members.all().map(|it| (format!("{:x}", it.id), json(&Member::of(it))));
     let rows: BTreeMap<_, _> = rows.collect();
@@ -366,7 +369,7 @@ fn json(row: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(row).expect("numbers, lists and text are JSON")
 }
 
-/// leasepb.Lease.
+/// A row of etcd's bucket `lease`: the message `leasepb.Lease`.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Lease {
     #[prost(int64, tag = "1")]
@@ -377,11 +380,11 @@ pub(crate) struct Lease {
     pub(crate) remaining_ttl: i64,
 }
 
-/// A row of `members`.
+/// A member as JSON, as in etcd's bucket `members`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) id: u64,
-    /// etcd writes `null` if there are none.
+    /// The peer URLs. etcd writes `null` if there are none.
     #[serde(rename = "peerURLs", default)]
     pub(crate) peer_urls: Option<Vec<String>>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
@@ -405,13 +408,13 @@ impl Member {
     }
 }
 
-/// The release that a version belongs to: 3.7 of "3.7.0".
+/// Parses the major and minor number of a version: (3, 7) from "3.7.0".
 pub(crate) fn release(version: &[u8]) -> Option<(u32, u32)> {
     let mut numbers = std::str::from_utf8(version).ok()?.split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// The row `downgrade` of `cluster`.
+/// The JSON of the row `downgrade` in etcd's bucket `cluster`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Downgrade {
     #[serde(rename = "target-version")]
@@ -419,7 +422,7 @@ pub(crate) struct Downgrade {
     pub(crate) enabled: bool,
 }
 
-/// The voters, in the form of raft's messages.
+/// Raft's voters and learners, as JSON in the row `confState` of etcd's bucket `meta`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ConfState {
     #[serde(default)]
@@ -497,7 +500,7 @@ mod tests {
             file.bucket(b"authUsers", |file| rows.accounts(USER, file))
         };
         let file = bolt::write(fill, |_| Vec::new()).unwrap();
-        // A leaf each, behind the head of the file.
+        // Each bucket is one leaf page, after the file's header pages.
         let leaves = file.chunks(4096).skip(3).map(|page| {
             String::from_utf8_lossy(&page[16..]).replace(|c: char| !c.is_alphanumeric(), "")
         });
@@ -511,7 +514,7 @@ mod tests {
     fn alarms_are_keys_in_the_order_of_their_bytes() {
         let engine = Memory::new(ENGINE);
         let mut batch = Batch::default();
-        // Corrupt sorts before no space among ours, and behind it in bytes.
+        // The store sorts CORRUPT before NOSPACE, but their encoded keys sort the other way.
         for key in [[2, 0, 0, 0, 0, 0, 0, 0, 7], [1, 0, 0, 0, 0, 0, 0, 0, 7]] {
             batch.put(ALARMS, &key, &[]);
         }

@@ -1,19 +1,19 @@
 //! Makes a store of a snapshot: of a file that `export.rs` writes, of a stream that `stream.rs`
 //! writes, or of the database of a stock etcd 3.5, 3.6 or 3.7.
 //!
-//! The file is read once, and its rows go to the engine in batches, so that memory does not
-//! grow with the file. The rows without which there is no store come last: what a crash or
-//! an error leaves behind is never taken for one.
+//! The file is read once, and its rows go to the engine in batches, so that memory does not grow
+//! with the file. The rows that identify a store are written last, so the remains of a crash or an
+//! error are never mistaken for a store.
 //!
 //! - All that the store relies on later is checked here. A file that can be imported can be
 //!   opened, and no command panics on what it held.
 //! - A file of a newer version of kat is refused as such: its rows may only look damaged.
 //! - Unknown buckets are skipped, and so are unknown rows of `auth`, `cluster` and `meta`.
-//! - The bucket `members` says who belongs to the cluster: after a restore, `confState` may
-//!   be that of the cluster before. But etcd before 3.5.20 leaves a learner that it promotes
-//!   a learner in `members`, and older releases list a learner whose URLs change as a voter;
-//!   there `confState` is right. A member that continues with etcd's log knows raft's configuration
-//!   itself (`stock/votes.rs`).
+//! - The bucket `members` decides who belongs to the cluster: after a restore, `confState` may
+//!   still describe the previous cluster. But `confState` decides who is a learner. etcd before
+//!   3.5.20 leaves a promoted member a learner in `members`, and older releases list a learner
+//!   whose URLs change as a voter. A member that continues with etcd's log knows raft's
+//!   configuration itself (`stock/votes.rs`).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -43,32 +43,32 @@ use kat_proto::etcdserverpb::{AlarmMember, Member};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::mvccpb::KeyValue;
 
-/// Bytes of rows that go to the engine at once.
+/// The bytes of imported rows that are written to the engine in one batch.
 const BATCH_BYTES: usize = 2 << 20;
-/// No cluster has so many members; they are kept in memory until the end of the file.
+/// The most members that a snapshot may list. They are kept in memory until the end of the file.
 pub(crate) const MEMBERS_MAX: usize = 1000;
-/// No revision, index or term of a file may reach this: the store and raft add to them.
+/// The exclusive limit for a snapshot's revisions, index and term, so that later additions cannot
+/// overflow.
 const COUNT_MAX: i64 = i64::MAX / 2;
-/// The newest release of etcd whose database is known here.
+/// The newest etcd release, as major and minor version, whose database can be imported.
 const NEWEST: (u32, u32) = (3, 7);
 
-/// What a snapshot is imported as.
+/// Whether an imported snapshot continues its cluster, or starts a new cluster.
 #[derive(Clone, Debug)]
 pub enum ImportAs {
-    /// A member of this cluster, which goes on from the place in the log at which the
-    /// snapshot was taken.
+    /// A member of the cluster with this ID, which continues from the snapshot's raft index.
     Member(ClusterId),
-    /// The beginning of a new cluster, whose members know nothing of the old ones.
+    /// A member of a new cluster, which keeps the snapshot's data but not its member list.
     NewCluster {
-        /// Takes the place of the members and of the place in the log.
+        /// The new cluster's ID, members and raft position, which replace those of the snapshot.
         genesis: Genesis,
-        /// How far the revision is raised, so that clients do not see it go back. All
-        /// revisions below then count as compacted, so that watchers begin anew. 0 leaves
-        /// both alone. (`etcdutl snapshot restore --bump-revision --mark-compacted`.)
+        /// The amount by which the revision is raised, so that clients do not see it go back. All
+        /// older revisions then count as compacted, so that watchers start over. 0 does neither.
+        /// This matches `etcdutl snapshot restore --bump-revision --mark-compacted`.
         revisions_skipped: u64,
-        /// Changes of keys at the raised revision, each of another key. A `KeyValue` without a
-        /// version deletes its key. If there are none, an empty row stands there, as with
-        /// `etcdutl`, so that HashKV is that of an etcd which was restored alike.
+        /// Changes of distinct keys to write at the raised revision. A `KeyValue` with version 0
+        /// deletes its key. Without changes, an empty row is written there, as by `etcdutl`, so
+        /// that HashKV equals that of an etcd restored in the same way.
         changes: Vec<KeyValue>,
         /// Whether alarms stay, as with `etcdutl`. They name members of the old cluster, and
         /// a NOSPACE alarm refuses all puts.
@@ -76,18 +76,18 @@ pub enum ImportAs {
     },
 }
 
-/// What was imported.
+/// A summary of the store that an import has written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The last entry of the log that the store holds.
+    /// The index of the last entry that the store has applied.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// The term of the last applied entry.
     pub term: Term,
     /// The members of the cluster.
     pub membership: Membership,
     /// The revision of the keyspace.
     pub revision: i64,
-    /// The versions of all keys, deletions included.
+    /// The number of versions of all keys, deletions included.
     pub versions: u64,
 }
 
@@ -106,7 +106,8 @@ impl Store {
         import(engine, |take| bolt::read(file, take), import_as)
     }
 
-    /// The same for the stream of another member of this cluster, while it arrives.
+    /// Imports the snapshot stream of another member of `cluster` into an empty engine, as it
+    /// arrives.
     ///
     /// # Errors
     /// Those of [`Store::import`].
@@ -119,7 +120,7 @@ impl Store {
     }
 }
 
-/// Takes the buckets and rows of a snapshot.
+/// A callback that gets the buckets and rows of a snapshot, in order.
 type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 
 fn import(
@@ -135,7 +136,7 @@ fn import(
     Ok(imported)
 }
 
-/// Reads a snapshot, and hands over the rows of its store in batches.
+/// Reads and validates a snapshot, and passes the store's rows to `write` in batches.
 pub(crate) fn read_rows(
     read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
     import_as: &ImportAs,
@@ -158,7 +159,8 @@ pub(crate) fn read_rows(
     Ok(imported)
 }
 
-/// Does the same for the database of a member whose log knows better than the database.
+/// Converts the database of a stock member into batches of rows. The raft position and the members
+/// come from `source`, because the member's log is more reliable than its database.
 pub(crate) fn read_member(
     file: impl Read + Seek,
     source: &Source,
@@ -183,7 +185,7 @@ fn is_empty(engine: &dyn Engine) -> bool {
     is_empty
 }
 
-/// Takes a row of a bucket; `None` if it makes no sense.
+/// A function that imports one row of a bucket, or returns `None` if the row is invalid.
 type TakeRow = fn(&mut Rows, &[u8], &[u8]) -> Option<()>;
 
 const BUCKETS: &[(&str, TakeRow)] = &[
@@ -199,22 +201,22 @@ const BUCKETS: &[(&str, TakeRow)] = &[
     ("meta", Rows::meta),
 ];
 
-/// Without these, a file is not etcd's.
+/// The buckets that every etcd database has. A file without them is refused.
 const REQUIRED: [&str; 2] = ["key", "meta"];
 
-/// The rows on their way to the engine, and what is known only at the end of the file.
+/// The state of an import: the current batch of rows, and the metadata to write at the end.
 #[derive(Default)]
 struct Rows {
     batch: Batch,
-    /// Whether the store goes on with the members of the snapshot.
+    /// Whether the store keeps the snapshot's member list.
     keeps_members: bool,
     keeps_removed: bool,
     keeps_alarms: bool,
-    /// Buckets around the next row.
+    /// The number of nested buckets that enclose the next row.
     depth: usize,
-    /// The innermost, if it is known.
+    /// The current bucket's name and import function; `None` in an unknown bucket.
     bucket: Option<&'static (&'static str, TakeRow)>,
-    /// Required buckets that were not met.
+    /// The required buckets that have not been seen yet.
     missing: Vec<&'static str>,
     revision: i64,
     versions: u64,
@@ -227,9 +229,9 @@ struct Rows {
     learners: Vec<u64>,
     release: (u32, u32),
     cluster_version: Vec<u8>,
-    /// That of entries and rows.
+    /// The snapshot's storage format.
     format: u32,
-    /// The version of kat that began it.
+    /// The kat version that introduced the snapshot's storage format.
     writer: String,
 }
 
@@ -280,12 +282,13 @@ impl Rows {
         Ok(())
     }
 
-    /// The bucket with the format comes before that with the keys.
+    /// Returns whether large rows are split. The format is known by then: its bucket precedes
+    /// `key`.
     fn splits(&self) -> bool {
         self.keeps_members && SPLIT_FORMAT <= self.format
     }
 
-    /// A version of a key; they ascend.
+    /// Imports one version of a key. Versions arrive in ascending order.
     fn key(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let version = parse_revision(key).filter(|version| version.main > 0)?;
         let (key, batch) = (version.key(), &mut self.batch);
@@ -363,7 +366,7 @@ impl Rows {
             b"origin" if is_origin(row) => self.batch.put(META, meta::ORIGIN, row),
             b"katFormat" => self.format = format_number(row)?,
             b"katWriter" => {
-                // An error shows it to the operator.
+                // An error message shows this text to the operator, so it must be printable.
                 let writer = std::str::from_utf8(row).ok();
                 let writer = writer.filter(|text| text.bytes().all(|b| b.is_ascii_graphic()))?;
                 writer.clone_into(&mut self.writer);
@@ -419,7 +422,7 @@ impl Rows {
         Some(())
     }
 
-    /// The last rows, and what they say.
+    /// Validates the collected metadata. Returns the last batch of rows, and the import's summary.
     fn finish(
         mut self,
         import_as: &ImportAs,
@@ -470,7 +473,7 @@ impl Rows {
         Ok((self.batch, imported))
     }
 
-    /// The members of the snapshot, and its place in the log.
+    /// Returns the members and the raft position with which the imported store continues.
     fn place(&mut self, cluster: ClusterId, source: Option<&Source>) -> io::Result<Genesis> {
         let own = (LogIndex(self.index.cast_unsigned()), Term(self.term.cast_unsigned()));
         let (index, term) = source.map_or(own, |source| source.position);
@@ -496,7 +499,8 @@ impl Rows {
         Ok(Genesis { cluster, members, index, term })
     }
 
-    /// Raises the revision, and changes keys there.
+    /// Raises the revision by `revisions`, compacts there, and writes `changes` at the new
+    /// revision.
     fn skip(&mut self, revisions: u64, changes: &[KeyValue]) -> io::Result<()> {
         let raised = i64::try_from(revisions).ok().and_then(|more| self.revision.checked_add(more));
         let raised = raised.filter(|revision| *revision < COUNT_MAX);
@@ -526,12 +530,12 @@ impl Rows {
     }
 }
 
-/// A row that is a number, with room for more.
+/// Decodes a row that is a non-negative number below `COUNT_MAX`.
 fn count(row: &[u8]) -> Option<i64> {
     number(row).filter(|count| (0..COUNT_MAX).contains(count))
 }
 
-/// An id in hexadecimal.
+/// Parses a nonzero member ID in hexadecimal.
 pub(crate) fn member_id(key: &[u8]) -> Option<u64> {
     let id = u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok()?;
     (id != 0).then_some(id)

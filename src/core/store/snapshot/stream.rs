@@ -34,7 +34,7 @@ use crate::store::view::Shared;
 /// The beginning of a stream, with the version of its format.
 const MAGIC: [u8; 8] = *b"katrows1";
 
-/// The kinds of frames.
+/// The kind byte of a frame that begins a bucket. `ROW` and `END` are the other kinds.
 const BUCKET: u8 = b'b';
 const ROW: u8 = b'r';
 const END: u8 = b'e';
@@ -43,13 +43,13 @@ const END: u8 = b'e';
 /// so large.
 pub(super) const FRAME_BYTES_MAX: u64 = 256 << 20;
 
-/// Writes the store as it is now; writes to it go on meanwhile.
+/// Writes a snapshot of the store as a stream. Writes to the store continue meanwhile.
 pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
     Writer::stream(sink, |writer| Rows(&*frozen).fill(writer, Recipient::Member))
 }
 
-/// Takes the rows of a stream, in order.
+/// An encoder of a snapshot stream's frames, with their running checksum.
 struct Writer<'a> {
     sink: &'a mut dyn Write,
     checksum: u32,
@@ -96,8 +96,8 @@ impl Buckets for Writer<'_> {
     }
 }
 
-/// Reads a stream to the end of its source. `take` may get items of a stream that is refused
-/// later.
+/// Reads a whole stream, and passes its buckets and rows to `take`. The checksum comes last, so
+/// `take` may get items of a stream that is refused later.
 pub(crate) fn read(
     mut source: impl Read,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
@@ -135,7 +135,7 @@ pub(crate) fn read(
     }
 }
 
-/// The kind, key and value of the next frame. It takes memory as its bytes arrive.
+/// Reads the kind, key and value of the next frame. Memory is allocated only as the bytes arrive.
 fn read_frame<'a>(
     source: &mut impl Read,
     frame: &'a mut Vec<u8>,

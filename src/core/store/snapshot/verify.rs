@@ -8,13 +8,14 @@ use super::import::damaged;
 use crate::engine::bolt::bad;
 use crate::store::outcome::Damaged;
 
-/// A file of whole sectors has no hash behind it.
+/// A database file's size is a multiple of this. Only a remainder of 32 bytes shows an appended
+/// hash.
 const SECTOR_BYTES: u64 = 512;
 /// The length of a SHA-256.
 const HASH_BYTES: u64 = 32;
 
-/// Compares a snapshot with the SHA-256 behind it, which `etcdctl snapshot save` writes
-/// there. False if there is none, as in a copy of a member's database.
+/// Verifies a snapshot against the SHA-256 that `etcdctl snapshot save` appends to the file.
+/// Returns false if the file has no hash, as in a copy of a member's database.
 ///
 /// # Errors
 /// A file that cannot be read, or does not match.

@@ -1,8 +1,8 @@
 //! Applies an entry of stock etcd with the result that stock members get.
 //!
-//! kat's proposer settles what etcd leaves to each member: the minimum TTL, the limit of learners
-//! and, in 3.4, the hash of a password. For etcd's entries that happens here, by the rules of the
-//! release that the stock members run.
+//! kat's proposer decides the values that etcd leaves to each member: the minimum TTL, the limit of
+//! learners and, in 3.4, the hash of a password. For etcd's entries they are decided here, by the
+//! rules of the release that the stock members run.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -26,13 +26,13 @@ use kat_proto::etcdserverpb::{RequestOp, TxnRequest};
 use kat_proto::ids::{LogIndex, MemberId, ProposalId};
 use kat_proto::kat::log::Accounts;
 
-/// The cost with which 3.4 hashes a password by default.
+/// The bcrypt cost with which etcd 3.4 hashes a password by default.
 const BCRYPT_COST: u32 = 10;
 
 /// The flags that etcd reads when it applies an entry. They must be equal on all members.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The shortest lease, in seconds.
+    /// The shortest lease TTL, in seconds.
     pub ttl_min: i64,
     pub learners_max: u32,
 }
@@ -44,7 +44,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Puts the limits into a request.
+    /// Writes the minimum TTL or the learner limit into a request that needs it.
     pub(super) fn settle(self, members: &Members, request: &mut Request) {
         self.settle_by(Rules::of_cluster(members.version(), None), request);
     }
@@ -60,14 +60,14 @@ impl Limits {
 }
 
 impl State {
-    /// Returns the rules for the next entry of etcd.
+    /// Returns the rules by which the next entry in etcd's format is applied.
     pub(super) fn rules(&self) -> Rules {
         Rules::of_cluster(self.members.version(), self.stock)
     }
 }
 
 impl Store {
-    /// Sets the limits for etcd's entries.
+    /// Sets the minimum TTL and the learner limit for applying entries in etcd's format.
     pub(crate) fn set_etcd_limits(&mut self, limits: Limits) {
         self.etcd_limits = limits;
     }
@@ -102,7 +102,8 @@ impl Store {
         work.applied.answers.push(Answer { id, operation, outcome });
     }
 
-    /// Follows a release of stock etcd from the next entry on, unless the migration is finished.
+    /// Applies etcd's entries by the rules of `release` from now on, unless the migration is
+    /// finished.
     pub(in crate::store) fn follow(&self, release: Option<Release>, batch: &mut Batch) {
         let mut state = self.shared.state.write();
         let release = release.filter(|_| state.members.is_compatible);
@@ -138,7 +139,8 @@ impl Store {
         self.execute(LogIndex(index.0 - 1), request, work)
     }
 
-    /// Applies a txn as a member that was not asked: its writes stand if only its ranges fail.
+    /// Applies a txn like a stock member that did not receive the request from the client: the
+    /// txn's writes take effect if only its ranges fail.
     fn txn_with_ranges(
         &self,
         rules: Rules,
@@ -161,7 +163,7 @@ impl Store {
         }
     }
 
-    /// Replaces a password in clear by its hash. The salt is the same on all members.
+    /// Replaces a plaintext password by its hash. The salt is the same on all members.
     fn hash_password(&self, index: LogIndex, request: &mut Request) {
         let Request::Accounts(Accounts { change: Some(change) }) = request else { return };
         let (password, hashed) = match change {
@@ -187,8 +189,8 @@ impl Store {
     }
 }
 
-/// Tells whether stock members may disagree on a txn. Up to 3.6, only the member that was asked
-/// checks the ranges at its top level.
+/// Returns whether stock members may disagree on a txn. Up to 3.6, only the member that received
+/// the request checks the txn's top-level ranges.
 pub(super) fn splits_on_ranges(rules: Rules, txn: &TxnRequest) -> bool {
     !rules.has(Change::RangesEverywhere) && txn.success.iter().chain(&txn.failure).any(is_range)
 }

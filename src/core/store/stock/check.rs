@@ -20,13 +20,14 @@ use kat_proto::etcdserverpb::{AlarmType, RequestOp};
 use kat_proto::ids::MemberId;
 
 impl Reader {
-    /// Tells whether the cluster was taken over from etcd, and the migration is not finished.
+    /// Returns whether the cluster was taken over from etcd, and the migration is not finished.
     #[doc(hidden)]
     pub fn is_compatible(&self) -> bool {
         self.shared().is_compatible.load(Ordering::Acquire)
     }
 
-    /// Tells whether the rules for etcd's entries are those of a release; of the newest for `None`.
+    /// Returns whether etcd's entries are applied by the rules of `release`; `None` means the
+    /// newest.
     #[doc(hidden)]
     pub fn follows(&self, release: Option<Release>) -> bool {
         let shared = self.shared();
@@ -34,7 +35,7 @@ impl Reader {
         state.rules() == Rules::of_cluster(state.members.version(), release)
     }
 
-    /// Rejects a request that would crash or split stock members if it were applied now.
+    /// Rejects a request that would make stock members crash or diverge if it were applied now.
     pub(crate) fn check_for_etcd(
         &self,
         caller: &Caller,

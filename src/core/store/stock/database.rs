@@ -20,13 +20,13 @@ use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, Member};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
-/// The state of a database, without its keys and leases.
+/// The metadata of an etcd database: everything except its keys, leases, users and roles.
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// The last applied entry. 3.4 does not record its term.
+    /// The index of the last applied entry. etcd 3.4 does not record the entry's term.
     pub index: LogIndex,
     pub term: Term,
-    /// The release whose layout the database has; `None` before 3.6.
+    /// The storage version, as major and minor number; `None` before etcd 3.6.
     pub storage: Option<(u32, u32)>,
     pub cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
@@ -38,7 +38,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Tells whether the members of the database may be outdated: the v2 store has the right ones.
+    /// Returns whether the database's member list may be outdated, so that the v2 store's list is
+    /// needed.
     pub fn needs_roster(&self) -> bool {
         self.storage < Some((3, 6))
     }
@@ -58,8 +59,8 @@ impl Facts {
         }
     }
 
-    /// Follows an entry that the database lacks, if it changes alarms, a downgrade or whether
-    /// authentication is on.
+    /// Updates the metadata with a WAL entry that the database has not applied, if the entry
+    /// changes alarms, a downgrade or whether authentication is on.
     pub(crate) fn follow(&mut self, data: &Bytes) {
         let Ok(Some(Command { request, .. })) = decode(data) else { return };
         match request {
@@ -81,7 +82,7 @@ impl Facts {
         }
     }
 
-    /// Takes a row. The import reports one that makes no sense.
+    /// Records the metadata in one row. An invalid row is ignored here, and reported by the import.
     fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
         let count = || number(row).unwrap_or_default().cast_unsigned();
         match (bucket, key) {
@@ -111,7 +112,7 @@ impl Facts {
     }
 }
 
-/// Reads the facts of a database, in a time that does not depend on its size.
+/// Reads the metadata of an etcd database, in a time that does not depend on its size.
 pub fn inspect(database: impl Read + Seek) -> io::Result<Facts> {
     let mut facts = Facts::default();
     bolt::each_row(database, &[b"key", b"lease"], |bucket, key, row| {
@@ -121,13 +122,14 @@ pub fn inspect(database: impl Read + Seek) -> io::Result<Facts> {
     Ok(facts)
 }
 
-/// The facts that an import takes from the log, and not from the database.
+/// The cluster ID, raft position and members that an import takes from etcd's log, not its
+/// database.
 pub struct Source {
     pub(crate) cluster: ClusterId,
     pub(crate) position: (LogIndex, Term),
-    /// The members at that position, if those of the database may be outdated.
+    /// The members at `position`, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
-    /// The raft configuration there. The store gets no other members.
+    /// The raft configuration at `position`. The store gets no other members.
     pub(crate) votes: Votes,
 }
 
@@ -142,7 +144,7 @@ pub fn import(
     Ok(imported)
 }
 
-/// Reads a database as [`import`] does, and returns the bytes of its rows too.
+/// Reads a database as [`import`] does, without writing. Also returns the total bytes of its rows.
 pub fn measure(
     database: impl Read + Seek,
     source: &Source,
@@ -152,8 +154,8 @@ pub fn measure(
     Ok((imported, bytes))
 }
 
-/// Makes a new store compatible, durably. Its format keeps out the releases that cannot read
-/// etcd's entries.
+/// Puts a new store into the compatible phase of a migration, durably. Its storage format keeps out
+/// the kat releases that cannot read etcd's entries.
 pub fn begin_compatible(engine: &dyn Engine) {
     let mut batch = Batch::default();
     batch.put(META, meta::COMPATIBLE, &[]);
@@ -163,7 +165,7 @@ pub fn begin_compatible(engine: &dyn Engine) {
     engine.flush();
 }
 
-/// The position and the members of a store that is exported.
+/// The raft position, members and migration phase of a store that is exported to etcd.
 pub struct View {
     pub(crate) position: (LogIndex, Term),
     pub(crate) roster: Roster,
@@ -186,13 +188,13 @@ impl View {
     }
 }
 
-/// Reads the view of a store that is not open.
+/// Reads the raft position, members and migration phase of a store that is not open.
 pub fn view(engine: &dyn Engine) -> io::Result<View> {
     View::of(&*engine.freeze())
 }
 
-/// Writes a compatible store as the database of a stock member. `begin` is called after the pages
-/// are counted, and makes the sink.
+/// Writes a store in the compatible phase as the database of a stock member. `begin` is called
+/// after the pages are counted, and returns the sink.
 pub fn export<W: Write>(engine: &dyn Engine, begin: impl FnOnce(&View) -> W) -> io::Result<W> {
     let frozen = engine.freeze();
     let view = View::of(&*frozen)?;

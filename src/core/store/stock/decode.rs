@@ -23,16 +23,18 @@ use kat_proto::kat::log;
 /// etcd's it is the long id of a v2 request.
 const FIRST_FIELD: u8 = 0x08;
 
-/// The field of a txn in an entry.
+/// The protobuf field number of a txn in etcd's entry.
 const TXN_FIELD: u64 = 6;
 
-/// The key of the range that announces a release. The end of the range is the release, or empty.
+/// The key of the Range entry that announces the stock members' release. Its `range_end` is the
+/// release, or empty.
 pub(super) const RELEASE_KEY: &str = "kat/stock-release";
 
-/// The content of an entry.
+/// The decoded content of an entry in etcd's format.
 pub(super) enum Content {
     Command(Box<Command>),
-    /// The release of the stock members, with the request id.
+    /// An announcement of the stock members' release: the request ID, and the release if there is
+    /// one.
     Release(u64, Option<Release>),
     /// A request that changes at most the keys of the v2 API.
     V2Write {
@@ -47,7 +49,8 @@ pub(super) struct Command {
     pub(super) id: u64,
     pub(super) caller: Caller,
     pub(super) request: Request,
-    /// A txn that prost cannot decode. `request` has it as if all nested compares held.
+    /// The full txn, if prost cannot decode it. `request` then has it as if all nested compares
+    /// held.
     pub(super) nested: Option<Nested>,
     /// Whether a member of kat may wait for the results of the ranges in a txn.
     pub(super) wants_ranges: bool,
@@ -68,14 +71,14 @@ impl From<lenient::Invalid> for Unreadable {
     }
 }
 
-/// The subject of an entry, as far as a migration depends on it.
+/// The kind of change that an entry of etcd makes, as far as a migration depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// The members or the cluster version, in a form that every version reads.
+    /// A change of the members or the cluster version, in a form that every etcd version reads.
     Members,
-    /// The same, in a form that 3.4 does not read.
+    /// A change of a member's attributes or the cluster version, in a form that 3.4 does not read.
     MembersSince35,
-    /// An alarm, a downgrade, or whether authentication is on.
+    /// A change of alarms, of a downgrade, or of whether authentication is on.
     Condition,
     /// A hashed password, which 3.4 does not read.
     PasswordHash,
@@ -92,7 +95,7 @@ pub(super) struct Attributes {
     pub(super) client_urls: Vec<String>,
 }
 
-/// Tells whether an entry is in etcd's form.
+/// Returns whether an entry is in etcd's format rather than kat's.
 pub fn is_etcd_entry(data: &[u8]) -> bool {
     match data {
         [] | [FIRST_FIELD] => false,
@@ -101,12 +104,13 @@ pub fn is_etcd_entry(data: &[u8]) -> bool {
     }
 }
 
-/// Tells whether kat can apply an entry of etcd.
+/// Returns whether kat can apply an entry of etcd.
 pub fn is_readable(data: &Bytes) -> bool {
     read(data).is_ok()
 }
 
-/// Reads an entry of etcd, and returns its subject. A takeover would lose what a v2 write adds.
+/// Returns the kind of change that an entry of etcd makes. Fails for a v2 write that may add data,
+/// because a takeover would lose that data.
 pub fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
     let request = match read(data)? {
         Content::Command(command) => command.request,
@@ -183,7 +187,7 @@ fn normal(data: &Bytes) -> Result<Content, Unreadable> {
     Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
 }
 
-/// Tells whether an entry is a login, or a write of keys or leases, without a name to escape.
+/// Returns whether an entry is a login, or a write of keys or leases, without a name to escape.
 fn has_plain_names(entry: &etcd::Entry) -> bool {
     let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
     match &entry.request {
@@ -217,8 +221,8 @@ pub(super) fn skip_ranges(txn: &mut TxnRequest) {
     }
 }
 
-/// Returns the strict form of a hash that a client has given. Go's base64 skips line breaks, and
-/// ignores the bits that are left over.
+/// Returns the canonical base64 of a password hash that a client has sent. Go's base64 decoder
+/// skips line breaks, and ignores trailing bits.
 pub(super) fn strict_base64(text: String) -> String {
     const GO: GeneralPurpose =
         GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
@@ -310,7 +314,7 @@ fn member_of_attributes(path: &str) -> Option<u64> {
     }
 }
 
-/// The part of a change's JSON that is no part of the member.
+/// The promotion flag in a configuration change's JSON, which otherwise describes the member.
 #[derive(Deserialize)]
 struct Promotion {
     #[serde(rename = "isPromote", default)]

@@ -18,12 +18,12 @@ use kat_proto::kat::etcd_log::entry::Request as Etcd;
 use kat_proto::kat::etcd_log::{self as etcd};
 use kat_proto::kat::log;
 
-/// The deepest nesting that can be decoded again. prost allows 100 levels of messages: one for the
-/// txn, two for each nested one, and two for an operation.
+/// The deepest nesting of txns that can be decoded again. prost allows 100 levels of messages: one
+/// for the txn, two for each nested txn, and two for an operation.
 const NESTED_TXNS_MAX: usize = 48;
 
-/// Returns the entry of a command, with etcd's request id. etcd knows no agent: its commands are
-/// those of the user `root`.
+/// Encodes a command as an entry in etcd's format, with `id` as etcd's request ID. etcd knows no
+/// agent, so the agent's commands run as the user `root`.
 ///
 /// # Errors
 /// etcd has no such entry, or kat does not propose it to a compatible cluster.
@@ -74,7 +74,7 @@ pub(crate) fn encode_release(id: u64, release: Option<Release>) -> Vec<u8> {
     etcd::Entry { id: 0, header, request: Some(Etcd::Range(range)) }.encode_to_vec()
 }
 
-/// Returns how deeply txns are nested in one.
+/// Returns the nesting depth of a txn; 0 if it contains no txn.
 fn depth(txn: &TxnRequest) -> usize {
     let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
         Some(Op::RequestTxn(nested)) => 1 + depth(nested),

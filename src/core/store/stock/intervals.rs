@@ -1,8 +1,9 @@
-//! etcd's decision whether a user may use a range without keys, whose end is not after its key.
+//! etcd's permission check for an empty range, whose end is not after its key.
 //!
 //! etcd keeps the permissions of a user in a red-black tree, and its search for such a range skips
-//! subtrees. A client that has one in a txn with writes is allowed or denied by the shape of that
-//! tree on all stock members, so kat builds the same shape (Cormen et al., chapter 13).
+//! subtrees. If a client has an empty range in a txn with writes, the shape of that tree decides on
+//! all stock members whether the txn is allowed. So kat builds the same shape (Cormen et al.,
+//! chapter 13).
 
 use bytes::Bytes;
 
@@ -10,7 +11,7 @@ use super::releases::{Change, Rules};
 use crate::store::key_range::KeyRange;
 use kat_proto::authpb::Permission;
 
-/// A key or an end. etcd orders the empty one after all others.
+/// The start or end of an interval. etcd orders the empty key after all other keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Bound {
     Key(Bytes),
@@ -27,13 +28,14 @@ struct Node {
     from: Bound,
     to: Bound,
     is_red: bool,
-    /// Left and right.
+    /// The left and the right subtree.
     children: [Tree; 2],
 }
 
 type Tree = Option<Box<Node>>;
 
-/// Tells whether etcd allows an empty range with these permissions, in the order of their roles.
+/// Returns whether etcd allows the empty range `wanted`. `permissions` must be in the order of the
+/// user's roles.
 pub(in crate::store) fn allows_empty<'a>(
     permissions: impl Iterator<Item = &'a Permission>,
     wanted: &KeyRange,
@@ -59,7 +61,8 @@ fn finds(tree: &Tree, key: &Bound, end: &Bound) -> bool {
     *key < node.to || node.from < *end && node.children.iter().any(|it| finds(it, key, end))
 }
 
-/// Inserts a node, and returns the root of the subtree, which repairs two red nodes below it.
+/// Inserts a node, and returns the subtree's new root. Rebalances if a child and grandchild are
+/// both red.
 fn insert(tree: Tree, new: Box<Node>, orders_ends: bool) -> Box<Node> {
     let Some(mut top) = tree else { return new };
     let is_before = new.from < top.from || orders_ends && new.from == top.from && new.to < top.to;

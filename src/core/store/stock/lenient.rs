@@ -20,12 +20,12 @@ static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 const TRUNCATED: Invalid = Invalid("a field is truncated");
 
-/// The only message that contains itself. It is left empty here: `nested.rs` reads it.
+/// The name of the only recursive message. It is left empty here, and `nested.rs` decodes it.
 const TXN: &str = "etcdserverpb.TxnRequest";
 /// The message whose strings etcd stores as JSON, which replaces invalid bytes.
 const ATTRIBUTES: &str = "kat.etcd_log.Attributes";
 
-/// The reason why etcd could not decode a message either.
+/// The reason why a message is undecodable, even by etcd's lenient rules.
 #[derive(Debug)]
 pub(super) struct Invalid(pub(super) &'static str);
 

@@ -6,10 +6,11 @@
 //!
 //! - `decode.rs` and `encode.rs` convert between etcd's entries and commands.
 //!   `lenient.rs`, `nested.rs` and `names.rs` read what etcd accepts and prost does not.
-//! - `releases.rs` lists how the releases of etcd differ, and `review.rs` finds the entries of a
-//!   WAL that depend on that. `intervals.rs` has one decision that depends on a tree of etcd.
-//! - `apply.rs` applies such a command as etcd does, and `check.rs` refuses before a proposal
-//!   what would crash or split stock members.
+//! - `releases.rs` lists how the releases of etcd differ, and `review.rs` finds the WAL entries
+//!   that depend on those differences. `intervals.rs` reproduces etcd's permission check for empty
+//!   ranges.
+//! - `apply.rs` applies such a command as etcd does, and `check.rs` refuses, before a proposal, the
+//!   requests that would make stock members crash or diverge.
 //! - `roster.rs` reads and writes the v2 store, in which 3.4 and 3.5 keep their members.
 //! - `votes.rs` has their raft configuration, which can differ from their member list.
 //! - `database.rs` inspects, imports and exports the database of a member.

@@ -1,7 +1,7 @@
 //! Names of users and roles that are not UTF-8, which etcd accepts up to 3.6.
 //!
 //! The store has such a name as `non-utf8:` and its bytes in hex. A valid name that already looks
-//! like one is escaped in the same way, so no two names of etcd become one.
+//! like an escaped name is escaped too, so that no two of etcd's names collide.
 
 use std::borrow::Cow;
 
@@ -26,7 +26,7 @@ struct User {
     options: Option<UserAddOptions>,
 }
 
-/// Returns the store's form of a name of etcd.
+/// Escapes a user or role name from etcd, if it is not UTF-8 or already looks escaped.
 pub(super) fn escape(name: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(name) {
         Ok(name) if !is_escaped(name) => Cow::Borrowed(name),
@@ -34,7 +34,7 @@ pub(super) fn escape(name: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// Returns etcd's form of a name of the store.
+/// Returns the original bytes of a user or role name that `escape` may have changed.
 pub(super) fn unescape(name: &[u8]) -> Cow<'_, [u8]> {
     let digits = name.strip_prefix(PREFIX.as_bytes());
     let bytes = digits.and_then(|digits| hex::decode(digits).ok());
@@ -72,7 +72,7 @@ fn rename(kind: &str, row: &[u8], convert: fn(&[u8]) -> Bytes) -> Option<Vec<u8>
     if new == user {
         return Some(row.to_vec());
     }
-    // Both programs search the roles of a user by bisection.
+    // Both kat and etcd use a binary search on a user's roles.
     new.roles.sort();
     Some(new.encode_to_vec())
 }

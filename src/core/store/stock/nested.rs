@@ -1,7 +1,7 @@
 //! [`Nested`]: a txn of any depth, which is read, decided and dropped without recursion.
 //!
 //! etcd limits the depth only by `--max-txn-ops`. The rest of the store recurses into nested txns,
-//! so it gets an equivalent one of three levels.
+//! so it gets an equivalent txn of three levels.
 
 use bytes::Bytes;
 
@@ -9,13 +9,14 @@ use super::lenient::{self, Invalid, Value};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
-/// The fields of a `TxnRequest`, and the field of a txn in a `RequestOp`.
+/// The protobuf field number of `compare` in a `TxnRequest`. `SUCCESS` and `FAILURE` are its
+/// branches, and `TXN` is the txn in a `RequestOp`.
 const COMPARE: u64 = 1;
 const SUCCESS: u64 = 2;
 const FAILURE: u64 = 3;
 const TXN: u64 = 4;
 
-/// A txn, followed by all that are nested in it.
+/// A txn of any depth as a flat list: the outer txn first, then all its nested txns.
 #[derive(Debug, PartialEq)]
 pub(super) struct Nested(Vec<Txn>);
 
@@ -29,7 +30,7 @@ struct Txn {
 #[derive(Debug, PartialEq)]
 enum Step {
     Op(RequestOp),
-    /// The position of a nested txn.
+    /// A nested txn, by its position in the flat list.
     Txn(usize),
 }
 
@@ -74,7 +75,7 @@ impl Nested {
         }
     }
 
-    /// Returns the operations that a txn would carry out, in order.
+    /// Returns the operations that the txn at position `at` would execute, in order.
     fn taken(&self, at: usize, holds: &impl Fn(&[Compare]) -> bool) -> Vec<RequestOp> {
         let first = Step::Txn(at);
         let (mut waiting, mut ops) = (vec![&first], Vec::new());
@@ -90,7 +91,7 @@ impl Nested {
         ops
     }
 
-    /// Returns a txn and each one below it, without the txns among their operations.
+    /// Returns the txn at position `at` and each txn below it, each without its nested txns.
     fn all(&self, at: usize) -> Vec<RequestOp> {
         let (mut waiting, mut txns) = (vec![at], Vec::new());
         while let Some(at) = waiting.pop() {
@@ -107,7 +108,8 @@ impl Nested {
     }
 }
 
-/// Decodes a `RequestOp`, and adds a txn in it to `found`. etcd skips one without a request.
+/// Decodes a `RequestOp`, and queues a nested txn's bytes in `found`. Returns `None` for an
+/// operation without a request, which etcd skips.
 fn step(data: &Bytes, found: &mut Vec<Bytes>) -> Result<Option<Step>, Invalid> {
     let op: RequestOp = lenient::decode("etcdserverpb.RequestOp", data)?;
     if !matches!(op.request, Some(Op::RequestTxn(_))) {
@@ -117,7 +119,7 @@ fn step(data: &Bytes, found: &mut Vec<Bytes>) -> Result<Option<Step>, Invalid> {
     Ok(Some(Step::Txn(found.len() - 1)))
 }
 
-/// Returns the message in a field of another.
+/// Returns the bytes of the last field numbered `wanted` in a message; empty if there is none.
 pub(super) fn field(data: &Bytes, wanted: u64) -> Result<Bytes, Invalid> {
     let found = lenient::fields(data)?.into_iter().rev().find_map(|field| match field {
         (number, Value::Bytes(bytes)) if number == wanted => Some(bytes),

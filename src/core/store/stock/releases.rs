@@ -32,10 +32,10 @@ use crate::store::schema::{META, meta};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release(pub [u32; 3]);
 
-/// A change of what an entry does.
+/// A change between etcd releases in how an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Change {
-    /// A change to an empty password ends logins; before, the empty password was valid.
+    /// Changing to an empty password prevents logins; before, the empty password was valid.
     EmptyPasswordLocks,
     /// A permission with an empty key, or an end before its key, is refused instead of stored.
     ValidPermissions,
@@ -57,14 +57,15 @@ pub(in crate::store) enum Change {
     MaxLearners,
     /// An alarm of an unknown type is stored; before, it crashed every member.
     UnknownAlarms,
-    /// Every member checks the ranges at the top of a txn; before, only the one that was asked.
+    /// Every member checks a txn's top-level ranges; before, only the member that got the request
+    /// did.
     RangesEverywhere,
-    /// Permissions with one key are ordered by their ends (`intervals.rs`).
+    /// Permissions with the same key are ordered by their range ends (`intervals.rs`).
     OrderedIntervals,
 }
 
-/// Each change, with the first release of each minor version that has it. Minor versions after the
-/// last one have it from the start. 3.4 counts as having none, although its last patches have some.
+/// Each behaviour change, with the first release of each minor version that has it. Later minor
+/// versions have it from the start. 3.4 counts as having none, although its last patches have some.
 const TABLE: [(Change, &[[u32; 3]]); 12] = [
     (Change::EmptyPasswordLocks, &[[3, 5, 0]]),
     (Change::ValidPermissions, &[[3, 5, 8]]),
@@ -99,7 +100,7 @@ impl Release {
         own.max().unwrap_or(self.with_patch(0))
     }
 
-    /// Tells whether this release lists a member with the role that its last update names.
+    /// Returns whether this release overwrites a member's learner flag when its URLs are updated.
     pub fn overwrites_role(self) -> bool {
         !Rules::of(self).has(Change::UpdateKeepsRole)
     }
@@ -108,12 +109,13 @@ impl Release {
         Release([self.0[0], self.0[1], patch])
     }
 
-    /// Reads the release that a store follows.
+    /// Reads the etcd release by whose rules a store applies etcd's entries, if one is recorded.
     pub(in crate::store) fn load(engine: &dyn Engine) -> Option<Release> {
         Release::parse(std::str::from_utf8(&engine.get(META, meta::STOCK)?).ok()?)
     }
 
-    /// Makes a store that is not open follow this release, durably.
+    /// Records durably, in a store that is not open, that etcd's entries follow this release's
+    /// rules.
     pub fn save(self, engine: &dyn Engine) {
         let mut batch = Batch::default();
         write(Some(self), &mut batch);
@@ -129,7 +131,7 @@ impl fmt::Display for Release {
     }
 }
 
-/// Writes the row of the release that a store follows.
+/// Writes or deletes the row of the etcd release by whose rules a store applies etcd's entries.
 pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
     match release {
         Some(release) => batch.put(META, meta::STOCK, release.to_string().as_bytes()),
@@ -137,7 +139,7 @@ pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
     }
 }
 
-/// The changes with which an entry is applied.
+/// The set of release-dependent behaviours with which an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct Rules {
     /// One bit for each [`Change`].
@@ -149,12 +151,13 @@ pub(in crate::store) struct Rules {
 }
 
 impl Rules {
-    /// The rules for kat's clients.
+    /// The rules for checking the requests of kat's clients.
     pub(in crate::store) const OWN: Rules =
         Rules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
 
-    /// The rules for kat's own entries. Release 0.2.0 may have proposed and applied them, so they
-    /// keep its result. A newer member refuses such a write before it proposes.
+    /// The rules for applying entries in kat's format. kat 0.2.0 may have proposed and applied
+    /// them, so a permission with an empty key keeps its effect. A newer member refuses such a
+    /// write before it proposes.
     pub(in crate::store) const OWN_LOG: Rules = Rules { takes_empty_keys: true, ..Rules::OWN };
 
     fn of(release: Release) -> Rules {
@@ -167,8 +170,9 @@ impl Rules {
         Rules { changes, is_etcd: true, takes_empty_keys: false }
     }
 
-    /// Returns the rules of a cluster whose stock members run a release. Without one, or with one
-    /// that the cluster version has outdated, they are the newest of that version, or of 3.5.
+    /// Returns the rules for a cluster whose stock members run the release `stock`. If `stock` is
+    /// `None` or older than the cluster version, returns the newest rules of that version, or at
+    /// least of 3.5.
     pub(super) fn of_cluster(version: Option<&String>, stock: Option<Release>) -> Rules {
         let first = first_release(version);
         let newest = first.max(Release([3, 5, 0])).with_patch(u32::MAX);

@@ -29,15 +29,17 @@ use kat_proto::ids::LogIndex;
 use kat_proto::kat::log;
 use kat_proto::mvccpb::KeyValue;
 
-/// The state that decides whether the entries after a database are refused.
+/// A checker that finds WAL entries whose result depends on the etcd release. It tracks the users,
+/// roles, alarms and leases that decide whether an entry is refused.
 pub struct Review<R> {
     database: R,
     oldest: Rules,
     newest: Rules,
     accounts: Accounts,
     alarms: Alarms,
-    /// Every key that a lease may have: those of the entries so far, and those of the database once
-    /// `has_all_leases` is set. Reading those takes a scan, which few takeovers need.
+    /// Every key that a lease may have: the keys of the entries so far, and those of the database
+    /// once `has_all_leases` is set. Reading the database's keys takes a scan, which few takeovers
+    /// need.
     leases: Leases,
     has_all_leases: bool,
 }
@@ -76,11 +78,12 @@ impl<R: Read + Seek> Review<R> {
         Ok(Review { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
     }
 
-    /// Tells whether a member that lags gets the same result for an entry that the database holds.
-    /// The caller goes back from the last entry, and stops at the first for which this is false.
+    /// Returns whether a lagging member would get the same result for an entry that the database
+    /// has applied. The caller goes back from the last entry, and stops at the first that returns
+    /// false.
     pub(crate) fn may_be_sent(&self, data: &Bytes) -> bool {
         let Some((caller, request)) = self.read(data) else { return true };
-        // The entries before such a change met another state than the database has.
+        // The entries before such a change saw another state than the database has.
         let changes_state = match &request {
             Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
             Request::Accounts(log::Accounts { change: Some(change) }) => {
@@ -96,7 +99,8 @@ impl<R: Read + Seek> Review<R> {
         !changes_state && !self.differs(&caller, &request, &unknown_keys(&request))
     }
 
-    /// Takes the next entry after the database, and tells whether all releases give it one result.
+    /// Processes the next entry that the database lacks. Returns whether all releases give that
+    /// entry the same result.
     pub(crate) fn follow(&mut self, data: &Bytes) -> io::Result<bool> {
         let Some((caller, request)) = self.read(data) else { return Ok(true) };
         if self.differs(&caller, &request, &unknown_keys(&request)) {
@@ -129,7 +133,8 @@ impl<R: Read + Seek> Review<R> {
         invalid.next().map(|name| name.escape_ascii().to_string())
     }
 
-    /// Returns a request as the members that were not asked apply it.
+    /// Decodes a request in the form in which members apply it that did not receive it from the
+    /// client.
     fn read(&self, data: &Bytes) -> Option<(Caller, Request)> {
         let Command { caller, mut request, .. } = decode(data).ok()??;
         if let Request::Txn(txn) = &mut request

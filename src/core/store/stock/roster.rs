@@ -29,14 +29,14 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer;
 
-/// The members of a cluster at some entry.
+/// The member list and the cluster version at one entry, convertible to and from etcd's v2 store.
 #[derive(Clone, Default)]
 pub struct Roster(pub Members);
 
-/// The effect that an update of a member's URLs has on its role in the list.
+/// Whether an update of a member's URLs keeps or overwrites its learner flag in the member list.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Updates {
-    /// As in kat, and from etcd 3.5.31 and 3.6.12 on.
+    /// The learner flag is kept, as in kat, and in etcd from 3.5.31 and 3.6.12 on.
     KeepRole,
     OverwriteRole,
 }
@@ -49,14 +49,15 @@ struct Tree<R> {
     current_version: u32,
 }
 
-/// A directory, with as much of its children as is read.
+/// A directory of the v2 store. The type `T` decides how much of its children is decoded.
 #[derive(Default, Deserialize)]
 struct Directory<T> {
     #[serde(rename = "Children")]
     children: Option<T>,
 }
 
-/// The children of the root. Keys of clients are skipped unread: they may nest without limit.
+/// The children of the v2 store's root. Clients' keys are skipped unread: they may nest without
+/// limit.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Top {
@@ -78,7 +79,7 @@ impl Top {
 struct Node {
     path: String,
     value: String,
-    /// `null` in a leaf.
+    /// A directory's children by name; `null` in a leaf.
     children: Option<BTreeMap<String, Node>>,
 }
 
@@ -133,7 +134,7 @@ impl Roster {
         Ok(roster)
     }
 
-    /// Reads a v2 store.
+    /// Reads the members from a v2 store's JSON. Fails if the store has keys of the v2 API.
     pub fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
         let Top { cluster, keys } = Top::read(json)?;
         if keys.children.is_some_and(|keys| !keys.is_empty()) {
@@ -142,7 +143,7 @@ impl Roster {
         Roster::from_node(&cluster)
     }
 
-    /// Reads the directory `/0`.
+    /// Reads the members and the cluster version from the v2 store's directory `/0`.
     fn from_node(cluster: &Node) -> Result<Roster, Unreadable> {
         if cluster.list(&["members"]).count() > MEMBERS_MAX {
             return Err(malformed("it has too many members"));
@@ -165,7 +166,7 @@ impl Roster {
         Ok(Roster(members))
     }
 
-    /// Writes a v2 store.
+    /// Returns the JSON of a v2 store that has the members and the cluster version.
     pub fn to_json(&self) -> Vec<u8> {
         fn json(value: &impl Serialize) -> String {
             serde_json::to_string(value).expect("text and lists are JSON")
@@ -190,8 +191,8 @@ impl Roster {
         json(&Tree { root, current_version: 2 }).into_bytes()
     }
 
-    /// Applies an entry to the list and to raft's configuration, if it changes the members or the
-    /// version. One that the list rejects changes nothing.
+    /// Applies an entry to the member list and to raft's configuration `votes`, if it changes the
+    /// members or the version. An entry that the member list rejects changes nothing.
     pub(crate) fn follow(
         &mut self,
         votes: &mut Votes,
@@ -210,7 +211,8 @@ impl Roster {
         Ok(())
     }
 
-    /// Applies an entry to the list, and tells whether that has accepted it.
+    /// Applies an entry to the member list. Returns whether the entry was an accepted change of the
+    /// members or the version.
     pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<bool, Unreadable> {
         let Some(mut command) = decode(data)? else { return Ok(false) };
         limits.settle(&self.0, &mut command.request);
@@ -225,12 +227,12 @@ impl Roster {
         })
     }
 
-    /// Takes a cluster version, if there is one.
+    /// Sets the cluster version, unless `version` is `None`.
     pub(crate) fn set_version(&mut self, version: Option<&String>) {
         version.into_iter().for_each(|version| self.0.load_version(version.as_bytes()));
     }
 
-    /// Replaces the row of a member.
+    /// Adds or replaces a member, without any check.
     pub(crate) fn set(&mut self, member: Member) {
         self.0.insert(member);
     }

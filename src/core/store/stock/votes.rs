@@ -28,7 +28,7 @@ use kat_proto::kat::peer;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Votes(BTreeMap<MemberId, bool>);
 
-/// The effect of a change of members that etcd accepts.
+/// The effect on raft's configuration of a membership change that etcd accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Add {
@@ -36,7 +36,7 @@ pub(super) enum Step {
     },
     Promote,
     Remove,
-    /// New URLs. Older releases also copy the flag into their list.
+    /// An update of the peer URLs. Older releases also copy `is_learner` into their member list.
     Update {
         is_learner: bool,
     },
@@ -50,7 +50,8 @@ struct Flags {
 }
 
 impl Step {
-    /// Reads an entry of etcd; `None` if it is no change of members.
+    /// Decodes the member and the effect of an entry of etcd; `None` if it is not a membership
+    /// change.
     pub(super) fn read(data: &Bytes) -> Option<(MemberId, Step)> {
         let change = ConfChange::decode(data.strip_prefix(&[CONF_CHANGE_TAG])?).ok()?;
         let Flags { is_promote, is_learner } =
@@ -67,7 +68,7 @@ impl Step {
 }
 
 impl Votes {
-    /// Returns a configuration; `None` if it has no voter, and so says nothing.
+    /// Creates a raft configuration; `None` if there is no voter, which means that it is unknown.
     pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<Votes> {
         let learners = learners.iter().map(|id| (MemberId(*id), false));
         let all = learners.chain(voters.iter().map(|id| (MemberId(*id), true)));
@@ -98,8 +99,8 @@ impl Votes {
         }
     }
 
-    /// Follows an entry that a database holds already. Its list shows whether an addition was
-    /// accepted, and `recorded`, its copy of the configuration, whether a promotion was.
+    /// Replays an entry that a database has already applied. The database's member `list` shows
+    /// whether an addition was accepted, and its `recorded` configuration whether a promotion was.
     pub(crate) fn follow_applied(&mut self, data: &Bytes, list: &[Member], recorded: &Votes) {
         let Some((id, step)) = Step::read(data) else { return };
         let is_accepted = match step {
@@ -112,8 +113,8 @@ impl Votes {
         }
     }
 
-    /// Stands in for changes that the log lacks: listed members get their place in `recorded`,
-    /// and members that are no longer listed count as removed.
+    /// Makes up for membership changes that are no longer in the log. Listed members get their role
+    /// from `recorded`, and members that are no longer listed count as removed.
     pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &Votes) {
         self.0.extend(&recorded.0);
         self.0.retain(|id, _| list.iter().any(|member| member.id == id.0));
@@ -122,18 +123,18 @@ impl Votes {
         }
     }
 
-    /// Returns the listed members that raft does not know.
+    /// Returns the members in `list` that are not in the raft configuration.
     pub(crate) fn strangers(&self, list: &[Member]) -> Vec<MemberId> {
         let ids = list.iter().map(|member| MemberId(member.id));
         ids.filter(|id| !self.0.contains_key(id)).collect()
     }
 
-    /// Returns a voter that is not listed.
+    /// Returns a voter of the raft configuration that is missing from `list`, if any.
     pub(crate) fn unlisted_voter(&self, list: &[Member]) -> Option<MemberId> {
         self.voters().find(|id| list.iter().all(|member| member.id != id.0))
     }
 
-    /// Returns the listed members that raft knows, as voters and learners of raft.
+    /// Returns the members of `list` that are in the raft configuration, with raft's learner flags.
     pub(crate) fn assign(&self, list: Vec<Member>) -> Vec<Member> {
         let assign = |member: Member| {
             Some(Member { is_learner: !*self.0.get(&MemberId(member.id))?, ..member })

@@ -1,7 +1,8 @@
-//! [`Census`]: the sizes of all large prefixes at one time. Two of them show which prefix grows.
+//! [`Census`]: the sizes of all large prefixes at one time. Comparing two shows which prefix grows.
 //!
-//! It has the prefixes, at every depth, of keys at even distances. So a prefix that it lacks is
-//! smaller than that distance, and its cost does not grow with the number of keys.
+//! A census samples keys at even distances in bytes, and records their prefixes at every depth. So
+//! a missing prefix is smaller than that distance, and the cost does not grow with the number of
+//! keys.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +14,21 @@ use crate::store::key_range::successor;
 
 const KEYS: u64 = 256;
 const DEPTH_MAX: usize = 12;
-/// Growth that has moved on from so many closed prefixes is stopped at their parent.
+/// The number of closed sibling prefixes from which further growth closes their parent instead.
 const SIBLINGS_MAX: usize = 3;
 
-/// Selects the bytes that count.
+/// A function that selects the bytes to compare: live bytes only, or history too.
 pub(super) type Measure = fn(Sums) -> u64;
 
-/// The large prefixes of a store.
+/// The sizes of a store's large prefixes at one time.
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) total: Sums,
     /// The groups one level below each prefix.
     children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
     sums: BTreeMap<Vec<u8>, Sums>,
-    /// The prefixes that are never closed. The census ends at them.
+    /// The sampled prefixes that the `auto` quota never closes. The census does not descend below
+    /// them.
     vital: Vec<Vec<u8>>,
 }
 
@@ -56,7 +58,7 @@ impl Census {
                 };
                 self.sums.insert(prefix.to_vec(), sums);
                 self.vital.extend(is_vital(tree, prefix).then(|| prefix.to_vec()));
-                // A name is distinguished from its parent only if that spares other keys.
+                // A last part counts as a child only if it is smaller than its parent.
                 if !is_last || parent.is_empty() || sums != self.sums[parent] {
                     self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
                 }
@@ -68,14 +70,15 @@ impl Census {
         }
     }
 
-    /// Returns the least that a prefix of this census has grown since an earlier one.
+    /// Returns a lower bound for the bytes by which `prefix` has grown since the `earlier` census.
     pub(super) fn growth(&self, earlier: &Census, prefix: &[u8], measure: Measure) -> u64 {
         let before = earlier.sums.get(prefix).copied().map(measure);
         measure(self.sums[prefix]).saturating_sub(before.unwrap_or(earlier.total.bytes() / KEYS))
     }
 
-    /// Follows the greatest growth down to the prefix below which it is spread. The result is empty
-    /// if the growing keys share no prefix, or if it is too early to tell and the caller can wait.
+    /// Descends along the fastest-growing prefixes, and returns the deepest below which the growth
+    /// is spread out. The result is empty if the growing keys share no prefix, or if it is too
+    /// early to tell and `can_wait` is set.
     pub(super) fn growing(
         &self,
         earlier: &Census,

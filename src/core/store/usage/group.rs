@@ -10,11 +10,12 @@ use super::sizes::Sums;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
-/// The longest result of [`group_of`].
+/// The longest result of [`group_of`], in bytes.
 pub(super) const GROUP_BYTES_MAX: usize = 128;
 /// The prefixes under which kube-apiserver and OpenShift keep their resources.
 const KUBERNETES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
-/// The resources in which nodes, controllers and kube-apiservers show that they are alive.
+/// The Kubernetes resources in which nodes, controllers and kube-apiservers record their
+/// heartbeats.
 const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
 /// Keys that kube-apiserver writes at its start, which show its `--etcd-prefix`.
 const LANDMARKS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
@@ -39,7 +40,7 @@ pub fn group_of(key: &[u8]) -> &[u8] {
 pub(super) enum Child<'a> {
     /// A part that ends with a separator, or a Kubernetes resource.
     Part(&'a [u8]),
-    /// The beginning of the last part, which other keys may share.
+    /// A prefix that ends within the key's last part, and that other keys may share.
     Stem(&'a [u8]),
     /// The key cannot be divided further.
     Key,
@@ -80,7 +81,8 @@ fn root_end(key: &[u8]) -> Option<usize> {
     KUBERNETES.iter().find(|root| key.starts_with(root)).map(|root| root.len())
 }
 
-/// A resource has two parts if the first is an API group, which has a dot, or `services`.
+/// Returns the end of the Kubernetes resource name that begins at `root`. The name has two parts if
+/// the first is `services`, or an API group, which has a dot.
 fn resource_end(key: &[u8], root: usize) -> Option<usize> {
     let first = part_end(key, root)?;
     let part = &key[root..first];

@@ -11,32 +11,36 @@ use crate::store::index::tree::Held;
 use crate::store::key_range::successor;
 use crate::store::reader::Reader;
 
-/// Steps of the walks over groups and over keys, and of those below the largest groups.
+/// The step limit of a sample's walks over top-level groups and over keys. `CHILD_STEPS` limits the
+/// walk below each of the `PARENTS` largest groups.
 const STEPS: i64 = 256;
 const CHILD_STEPS: i64 = 32;
 const PARENTS: usize = 8;
-/// Longer keys are cut. A sample has at most 4,000 keys or so, and takes less than 700 KiB.
+/// The length to which sampled keys are cut. A sample has at most about 4,000 keys, and takes less
+/// than 700 KiB.
 const KEY_BYTES_MAX: usize = 128;
 
-/// The bytes before some keys of a store.
+/// The cumulative size of a store at sampled keys, from which a prefix's later growth is computed.
 #[derive(Debug)]
 pub struct SizeSample {
-    /// Ascending, and beginning with the empty key.
+    /// Each sampled key with the bytes of all keys before it. Sorted, and beginning with the empty
+    /// key.
     points: Vec<(Box<[u8]>, u64)>,
     total: u64,
 }
 
-/// The change of a size since a sample.
+/// The change in a prefix's size since a sample was taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// Live bytes and history. An estimate is the smallest change that fits the sample.
+    /// The growth of live bytes plus history. An estimate is the smallest change that fits the
+    /// sample.
     pub bytes: i64,
-    /// Whether the sample lacks a bound of the range.
+    /// Whether `bytes` is an estimate, because the sample lacks a bound of the prefix's range.
     pub is_estimate: bool,
 }
 
 impl SizeSample {
-    /// Takes a sample, in short steps.
+    /// Takes a sample of the store's sizes, holding the lock only for short steps.
     pub fn of(reader: &Reader) -> SizeSample {
         let (shared, mut keys) = (reader.shared(), vec![Box::<[u8]>::default()]);
         let mut add = |key: &[u8]| keys.push(key[..key.len().min(KEY_BYTES_MAX)].into());
@@ -65,7 +69,7 @@ impl SizeSample {
         SizeSample { points: keys.into_iter().zip(before).collect(), total }
     }
 
-    /// Compares a row with its size at the time of the sample.
+    /// Returns how much the prefix or key of `row` has grown since the sample was taken.
     pub fn growth(&self, row: &PrefixRow) -> Growth {
         let from = self.before(&row.prefix);
         let to = row.end().map_or((self.total, self.total), |end| self.before(&end));
@@ -74,7 +78,8 @@ impl SizeSample {
         Growth { bytes, is_estimate: least != most }
     }
 
-    /// Returns the least and the most bytes that were before a key.
+    /// Returns a lower and an upper bound for the bytes that sorted before `key` at the sample's
+    /// time.
     fn before(&self, key: &[u8]) -> (u64, u64) {
         match self.points.binary_search_by(|(point, _)| (**point).cmp(key)) {
             Ok(at) => (self.points[at].1, self.points[at].1),

@@ -22,31 +22,32 @@ use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
 use kat_proto::units::size;
 
-/// The remedy depends on whether history or live keys fill the store.
+/// The hint in an `auto` quota's error. The remedy depends on whether history or live keys fill the
+/// store.
 const SEE_STATUS: &str = "for the remedy, see: kat-agent status";
 
-/// A prefix with a quota.
+/// The quota and the current size of one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaState {
-    /// The prefix.
+    /// The key prefix that the quota covers.
     pub prefix: Vec<u8>,
-    /// The bytes of its live keys.
+    /// The bytes of the prefix's live keys.
     pub live: u64,
-    /// Its quota. For `auto`, the live bytes when the prefix was closed.
+    /// The prefix's quota, in bytes. For `auto`, the live bytes when the prefix was closed.
     pub quota: u64,
-    /// Whether `auto` has closed it.
+    /// Whether the `auto` setting has closed the prefix to new keys.
     pub is_auto: bool,
-    /// Whether it takes no updates either, because the store is nearly full.
+    /// Whether the prefix refuses updates of existing keys too, because the store is nearly full.
     pub is_frozen: bool,
 }
 
 impl QuotaState {
-    /// Whether the prefix takes no new keys.
+    /// Returns whether the prefix refuses new keys.
     pub fn is_closed(&self) -> bool {
         self.is_auto || self.live >= self.quota
     }
 
-    /// The live bytes beyond which no write may take the prefix.
+    /// Returns the hard limit on the prefix's live bytes: the quota plus a quarter.
     fn ceiling(&self) -> u64 {
         self.quota + self.quota / 4
     }
@@ -89,7 +90,7 @@ impl Reader {
         shared.review_prefixes();
     }
 
-    /// The quotas that this member was given.
+    /// Returns the prefix quotas that are configured on this member.
     pub fn prefix_quota_setting(&self) -> PrefixQuotas {
         self.shared().policy.read().quotas.clone()
     }
@@ -101,7 +102,8 @@ impl Reader {
         limits(&policy).map(|limit| limit.state(&state)).collect()
     }
 
-    /// Checks a request cheaply: of a txn, the puts of all branches count.
+    /// Returns the prefix quota that a request may exceed, if any. The check is cheap: for a txn,
+    /// the puts of all branches count.
     pub fn may_exceed_prefix_quota(&self, request: &Request) -> Option<OverQuota> {
         let shared = self.shared();
         if !shared.has_policy.load(Ordering::Relaxed) {
@@ -118,7 +120,8 @@ impl Reader {
         }
     }
 
-    /// Checks the puts that a txn would make now. Its compares may read many keys.
+    /// Returns the prefix quota that a txn would exceed now, if any. This evaluates the txn's
+    /// compares, which may read many keys.
     pub fn txn_exceeds_prefix_quota(&self, txn: &TxnRequest) -> Option<OverQuota> {
         let view = self.view(0).ok()?;
         check(view.shared(), &Decided::new(view.source(), txn).ok()?.puts())
@@ -126,14 +129,14 @@ impl Reader {
 }
 
 impl Shared {
-    /// Replaces the policy.
+    /// Replaces this member's prefix quota policy.
     pub(crate) fn set_policy(&self, policy: Policy) {
         let mut current = self.policy.write();
         self.has_policy.store(!policy.quotas.is_off(), Ordering::Relaxed);
         *current = policy;
     }
 
-    /// Closes and opens prefixes, after the store has changed.
+    /// Lets the `auto` quota close and reopen prefixes, after the store has changed.
     pub(crate) fn review_prefixes(&self) {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
             let (mut policy, state) = (self.policy.write(), self.state.read());
@@ -143,7 +146,7 @@ impl Shared {
     }
 }
 
-/// One quota of a policy.
+/// The limit on one prefix, either configured or set by `auto`.
 #[derive(Clone, Copy)]
 struct Limit<'a> {
     prefix: &'a [u8],

@@ -1,8 +1,8 @@
 //! [`Listing`]: the groups below a prefix with their sizes, and the keys with the longest history.
 //!
 //! A walk goes from group to group, and each step takes a few descents of the tree under a short
-//! lock. After [`STEPS`] groups, each step also skips that share of all bytes. So a walk ends after
-//! twice as many steps, and misses only groups that are smaller than that share.
+//! lock. After [`STEPS`] groups, each step also skips `1 / STEPS` of all bytes. So a walk ends
+//! after twice as many steps, and misses only groups that are smaller than that share.
 
 use std::cmp::Reverse;
 
@@ -14,25 +14,26 @@ use crate::store::key_range::successor;
 use crate::store::reader::Reader;
 use crate::store::view::Shared;
 
-/// Groups that a walk visits one by one.
+/// The number of groups that a walk visits one by one, before it begins to skip small groups.
 const STEPS: i64 = 1024;
-/// Bytes of a name after the prefix. Longer keys are grouped by these, which bounds the memory.
+/// The most bytes of a key, after the prefix, by which keys are grouped. This bounds the memory.
 const NAME_BYTES_MAX: usize = 256;
-/// The overview may show the children of so many of its largest rows, if a row has at most
-/// [`SPLIT_STEPS`].
+/// The number of largest groups that the overview may replace by their children. A group is
+/// replaced only if it has at most [`SPLIT_STEPS`] children.
 const SPLIT_ROWS: usize = 8;
 const SPLIT_STEPS: i64 = 128;
-/// A history is long from so many versions on, or with a tenth of the bytes below the prefix.
+/// The number of old versions from which a key's history counts as long. A history with a tenth of
+/// the prefix's bytes counts as long too.
 const LONG_VERSIONS: u64 = 10;
 
-/// The keys with a prefix, or one key.
+/// One row of a size listing: all keys with a prefix, or a single key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixRow {
     /// The prefix or the key.
     pub prefix: Vec<u8>,
-    /// Whether it is one key, without the longer ones that begin with it.
+    /// Whether the row is a single key, without the longer keys that begin with it.
     pub is_key: bool,
-    /// Their size.
+    /// The number and size of the row's keys.
     pub sums: Sums,
 }
 
@@ -43,10 +44,10 @@ impl PrefixRow {
     }
 }
 
-/// The groups below a prefix.
+/// The sizes of the groups of keys below a prefix.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
-    /// The prefix itself.
+    /// The totals of the whole prefix.
     pub total: PrefixRow,
     /// Groups that do not overlap, the largest first. Each has exact sums.
     pub rows: Vec<PrefixRow>,
@@ -59,9 +60,9 @@ pub struct Listing {
 pub struct LongHistory {
     /// The key, or the beginning of a very long one.
     pub key: Vec<u8>,
-    /// The number of old versions.
+    /// The number of the key's old versions.
     pub versions: u64,
-    /// Their bytes.
+    /// The bytes of the key's old versions.
     pub bytes: u64,
 }
 
@@ -75,7 +76,7 @@ impl Reader {
             return overview(&shared, STEPS);
         }
         let mut listing = list(&shared, prefix, STEPS);
-        // A stem that all keys share says nothing.
+        // A single group that holds all keys says nothing, so list the level below it.
         if let [only] = &listing.rows[..]
             && !only.is_key
             && !matches!(child(&only.prefix, prefix.len()), Child::Part(_))
@@ -138,7 +139,7 @@ pub(super) fn list(shared: &Shared, prefix: &[u8], steps: i64) -> Listing {
     Listing { total: PrefixRow { prefix: prefix.to_vec(), is_key: false, sums }, rows, is_complete }
 }
 
-/// Returns the row of a key below a prefix of `from` bytes.
+/// Returns the listing row that contains `key`, one level below the key's first `from` bytes.
 fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> PrefixRow {
     let group = |prefix: &[u8]| PrefixRow {
         prefix: prefix.to_vec(),

@@ -35,41 +35,43 @@ use super::sizes::Sums;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
-/// Percent of the store's quota from which `auto` follows the growth, up to which it opens all
-/// prefixes, from which it closes one, and from which a closed one takes no updates either.
+/// The percentage of the store's quota from which `auto` tracks growth. It opens all prefixes up to
+/// `OPEN_PERCENT`, closes one from `CLOSE_PERCENT`, and also refuses updates from `FREEZE_PERCENT`.
 const WATCH_PERCENT: u64 = 60;
 const OPEN_PERCENT: u64 = 80;
 const CLOSE_PERCENT: u64 = 85;
 const FREEZE_PERCENT: u64 = 95;
-/// For these two stages, the percent from which a doubt about the depth closes the parent.
+/// The percentages of the quota from which `auto` closes the parent prefix when the growing child
+/// is still unclear: the first below `FREEZE_PERCENT`, and the second from there on.
 const DECIDE_PERCENT: [u64; 2] = [91, 97];
-/// A review follows each such share of the quota.
+/// `auto` reviews the prefixes whenever the store's size has changed by `1 / STEPS` of the quota.
 const STEPS: u64 = 400;
 
-/// The quotas of a member.
+/// A member's configured prefix quotas, and the state of the `auto` quota.
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
     pub(super) quotas: PrefixQuotas,
     /// Whether the store is beyond `FREEZE_PERCENT`.
     pub(super) is_frozen: bool,
-    /// The growth of the live bytes, and that of all bytes.
+    /// The growth of the live bytes. `all` tracks the growth including history.
     live: Trend,
     all: Trend,
-    /// The size of the store at the last review, and its prefixes.
+    /// The store's size in bytes and its census, at the last review.
     reviewed: (u64, Arc<Census>),
 }
 
-/// The recent growth by one measure.
+/// The recent growth of the store, in live bytes or in all bytes, and the prefixes closed for it.
 #[derive(Clone, Default)]
 struct Trend {
-    /// The census from which growth counts, and its successor.
+    /// The census from which growth is measured, and the census that will replace it.
     marks: Option<[Arc<Census>; 2]>,
     /// The prefixes that this growth has closed, with their live bytes at that time.
     closed: Vec<(Vec<u8>, u64)>,
 }
 
 impl Policy {
-    /// The policy with another setting. The decisions of `auto` last while it stays on.
+    /// Returns a copy of the policy with new `quotas`. The decisions of `auto` stay while it stays
+    /// on.
     pub(super) fn with(&self, quotas: PrefixQuotas) -> Policy {
         let kept = if quotas.is_auto { self.clone() } else { Policy::default() };
         Policy { quotas, ..kept }
@@ -80,7 +82,8 @@ impl Policy {
         self.live.closed.iter().chain(&self.all.closed)
     }
 
-    /// Closes and opens prefixes, for a store of a size and a quota; 0 is none.
+    /// Closes and reopens prefixes, given the store's `size` and `quota` in bytes. A quota of 0 is
+    /// none.
     pub(super) fn review(&mut self, tree: &Tree<KeyIndex>, size: u64, quota: u64) {
         let percent = (size * 100).checked_div(quota).unwrap_or(0);
         self.is_frozen = FREEZE_PERCENT <= percent;
@@ -137,7 +140,8 @@ impl Policy {
 }
 
 impl Trend {
-    /// Returns a census since which the store has grown by one to two spans, if there is one.
+    /// Records the census `now`. Returns an earlier census since which the store has grown by one
+    /// to two times `span` bytes, if there is one.
     fn advance(&mut self, now: &Arc<Census>, measure: Measure, span: u64) -> Option<Arc<Census>> {
         let bytes = measure(now.total);
         self.marks.take_if(|[older, _]| bytes < measure(older.total));
@@ -149,7 +153,8 @@ impl Trend {
         (measure(since.total) + span <= bytes).then_some(since)
     }
 
-    /// Closes a prefix. The growth until now counts against no other.
+    /// Closes a prefix to new keys, and restarts the measurement, so past growth closes no other
+    /// prefix.
     fn close(&mut self, tree: &Tree<KeyIndex>, prefix: &[u8], now: &Arc<Census>) {
         self.closed.retain(|(closed, _)| !closed.starts_with(prefix));
         self.closed.push((prefix.to_vec(), Sums::of_prefix(tree, prefix).live));

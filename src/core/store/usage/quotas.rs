@@ -5,11 +5,12 @@ use std::str::FromStr;
 
 use super::group::{key_text, parse_key_text};
 
-/// Every write is compared with each prefix.
+/// The most prefixes that can have a quota. Every write is compared with each prefix.
 const PREFIXES_MAX: usize = 256;
 const AUTO: &str = "auto";
 const OFF: [&str; 2] = ["off", "none"];
-/// Quotes, which files of variables pass on, and invisible marks of copied text.
+/// The characters trimmed from a setting: quotes, which environment files pass on, and invisible
+/// marks of copied text.
 const WRAPPERS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
 const SEPARATORS: [char; 3] = [',', ';', '\n'];
 /// The units of a size, in which case is ignored. The final `B` is optional, as in Kubernetes.
@@ -25,7 +26,7 @@ const UNITS: [(&str, u64); 9] = [
     ("T", 1_000_000_000_000),
 ];
 
-/// The quotas of prefixes. The default is none.
+/// The operator's quotas for key prefixes. The default has no quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixQuotas {
     /// Distinct prefixes, and the bytes that their live keys may take.
@@ -40,7 +41,8 @@ impl PrefixQuotas {
         self.prefixes.is_empty() && !self.is_auto
     }
 
-    /// Rewrites a setting that 0.3.0 has stored, whose prefixes may look like mistakes.
+    /// Escapes a setting that kat 0.3.0 has stored, whose prefixes now look like mistakes. Returns
+    /// `None` if the setting parses as it is, or is invalid for another reason.
     pub fn escape_stored(text: &str) -> Option<String> {
         text.parse::<PrefixQuotas>().err()?;
         Some(PrefixQuotas::read(text, |_| None).ok()?.to_string())

@@ -8,19 +8,19 @@ use crate::store::index::tree::{Held, Tree};
 /// empty key before it.
 pub(super) const FIRST_KEY: &[u8] = &[0];
 
-/// The keys of a range, and the bytes that they take of the quota.
+/// The number of keys in a range, and the bytes that they count against the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
-    /// Keys that exist.
+    /// The number of live keys.
     pub keys: u64,
-    /// Bytes of their newest versions.
+    /// The bytes of the live keys' newest versions.
     pub live: u64,
     /// Bytes of older versions and of deletions, which a compaction frees.
     pub history: u64,
 }
 
 impl Sums {
-    /// Live bytes and history.
+    /// Returns the live bytes plus the history bytes.
     pub fn bytes(self) -> u64 {
         self.live + self.history
     }

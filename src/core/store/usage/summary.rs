@@ -11,10 +11,10 @@ use super::sizes::Sums;
 use crate::store::reader::Reader;
 use crate::store::schema::ROW_BYTES;
 
-/// How many prefixes are returned.
+/// The number of largest prefixes that a summary lists.
 const LARGEST: usize = 3;
 
-/// The contents of a store, in short.
+/// A summary of what fills a store: live keys or history, and below which prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// The prefixes whose live keys take the most space, the largest first.
@@ -23,16 +23,16 @@ pub struct Usage {
     pub live_bytes: u64,
     /// The bytes that a compaction at the newest revision frees.
     pub history_bytes: u64,
-    /// The key or the prefix that has half of those or more; empty if there is none.
+    /// The key or prefix that has most of `history_bytes`; empty if there is none.
     pub history_prefix: Bytes,
 }
 
-/// Live keys that begin alike.
+/// A prefix with the size of its live keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixSize {
-    /// How they begin. It is a whole key if that has fewer parts.
+    /// The common prefix of the keys, or a whole key if that key has fewer parts.
     pub prefix: Bytes,
-    /// What the newest versions of these keys take.
+    /// The encoded size of the keys' newest versions, in bytes.
     pub bytes: u64,
 }
 
@@ -42,7 +42,7 @@ impl Reader {
         self.usage().largest
     }
 
-    /// The bytes that a compaction at the newest revision frees. It lists no prefixes.
+    /// Returns the bytes that a compaction at the newest revision frees, without listing prefixes.
     #[doc(hidden)]
     pub fn history_bytes(&self) -> u64 {
         Sums::of_prefix(self.shared().state.read().keyspace.tree(), &[]).history
