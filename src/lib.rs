@@ -34,9 +34,10 @@
 //! crates promise nothing; `released.rs` keeps the paths of earlier releases.
 //!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
-//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `engine/rocks.rs`,
-//! rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. The compiler keeps the order of the
-//! crates, and `tests/tidy.rs` that within them.
+//! The compiler enforces the order of the crates, and `tests/tidy.rs` the order within each crate.
+//! Only a few modules may use each large dependency: raft in `consensus`, RocksDB in four files of
+//! `engine`, rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy/wrappers.rs`
+//! has the whole list.
 //!
 //! # The path of a put
 //!
@@ -83,13 +84,16 @@
 //!
 //! # Where to change something
 //!
+//! A change marked with † needs more files than its row names. `docs/contributing.md` lists them.
+//!
 //! | to change | go to |
 //! |---|---|
 //! | what a request does | `core/store/` (`txn.rs`, `write.rs`, `read/`); tests: `testscripts/` |
 //! | which requests are rejected | `wire/api/services/validate.rs` |
 //! | the code and text of an error | `core/refusals.rs`, `wire/api/status.rs` |
-//! | a field of the API | `proto/etcd/`, then `wire/api/services/` |
-//! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
+//! | a field of Range † | `proto/etcd/rpc.proto`, `core/store/` (`read/`, `cost/estimate.rs`) |
+//! | a field of Put † | `proto/etcd/rpc.proto`, `core/store/` (`write.rs`, `txn.rs`, `schema.rs`) |
+//! | a new RPC † | `proto/etcd/rpc.proto`, `wire/api/services/` |
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/formats.md` |
 //! | locks and elections | `wire/api/services/contender.rs` |
 //! | a setting of HTTP/2 | `net/http2.rs` |
@@ -115,7 +119,11 @@
 //! | sizes under a memory limit | `core/budget.rs`, `wire/api/memory/` (`pool.rs`) |
 //! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
 //! | the snapshot of a damaged store | `core/store/salvage.rs` |
-//! | a command or its help | `cli/`, `node/commands/` |
+//! | a command for all modes † | `cli/`, `server/member/` (`Queries::register`, as in `du.rs`) |
+//! | a command for nodes only † | `cli/`, `node/commands/`, `node/runtime/admin_routes.rs` |
+//! | the help of a command | `cli/` |
+//! | a metric † | `core/replica/counters.rs`, `wire/api/metrics/`, or a call of `Api::add_gauges` |
+//! | an alert † | `deploy/helm/kat/alerts.yml`, `tests/wire/agent/alerts.yml` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |
 //! | the steps of `init` | `node/commands/init.rs` |
 //! | how every member starts and stops, or a task of all | `server/member/lifecycle.rs` |
