@@ -7,9 +7,10 @@
 //!
 //! `restored.rs` is the part of `snapshot restore` that concerns access.
 //!
-//! Each node keeps the ledger of `crate::pki` in a file, and enforces that copy. Nodes
-//! replicate it through one key, which clients cannot write. If the key lacks entries, because a
-//! client has deleted it or a snapshot was restored, the nodes write it again.
+//! Each node keeps the certificate ledger of `crate::pki` (the issued and revoked certificates) in
+//! a file, and enforces that copy. Nodes replicate the ledger through one store key, which clients
+//! cannot write. If the key lacks entries, because a client has deleted it or a snapshot was
+//! restored, the nodes write it again.
 //!
 //! The ledger also holds the state of a CA rotation. Every node performs and reports its own steps,
 //! and a phase completes when all members have reported. Any node can therefore resume a rotation,

@@ -1,4 +1,4 @@
-//! Asks other members which revocations they enforce.
+//! Queries other members for the revocations that they enforce, and whether they can rotate keys.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::context::node::NodeContext;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
-/// The route of the peer port that returns the hash of the revocations in force.
+/// The peer port route that returns the hash of the revocations that the node enforces.
 pub(super) const DIGEST: &str = "/kat/access";
 
-/// The route of the peer port that a node has if it replaces its key in a rotation. It
+/// The peer port route that exists only on nodes which replace their key in a CA rotation. It
 /// returns `false` while the member is stuck.
 pub(super) const REPLACES_KEY: &str = "/kat/access/replaces-key";
 
-/// How long a member may take to answer, and to enforce a new revocation.
+/// The timeout for a member's response. `ENFORCE_WITHIN` is the time to enforce a new revocation.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
-/// The hash of the revocations that a member enforces.
+/// Returns the hash of the revocations that a member enforces, or why the hash is unavailable.
 pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Cause> {
     if member == local.replica.identity().member.0 {
         return Ok(local.access.digest());
@@ -30,7 +30,7 @@ pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Caus
     read(local, member, DIGEST).await
 }
 
-/// Checks that a member can take part in a rotation. Release 0.2.0 would keep its key.
+/// Checks that a member can take part in a CA rotation. Release 0.2.0 would keep its node key.
 pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), Cause> {
     let answer = match member == local.replica.identity().member.0 {
         true => can_rotate(local),
@@ -39,7 +39,7 @@ pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<()
     if answer == "true" { Ok(()) } else { Err(Cause::Stuck) }
 }
 
-/// The answer of this node on [`REPLACES_KEY`].
+/// Returns this node's response on [`REPLACES_KEY`]: `true` unless its member is stuck.
 pub(super) fn can_rotate(local: &NodeContext) -> String {
     local.replica.stall().is_none().to_string()
 }
@@ -52,12 +52,14 @@ async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, Ca
     }
 }
 
-/// Whether a member answers, and runs a version that sets its keys aside when it is removed.
+/// Returns whether a member responds, and runs a version that moves its keys aside when it is
+/// removed.
 pub(crate) async fn is_current(local: &NodeContext, member: u64) -> bool {
     ask(local, member).await.is_ok()
 }
 
-/// Waits until all members enforce the revocations of this node. Returns those that do not.
+/// Waits until all members enforce this node's revocations. Returns the members that are
+/// unreachable, too old, or still do not enforce them at the timeout.
 pub(crate) async fn laggards(local: &NodeContext) -> Vec<Laggard> {
     let deadline = Instant::now() + ENFORCE_WITHIN;
     let members = local.replica.reader().members();
@@ -81,7 +83,7 @@ pub(super) fn laggard(member: &Member, cause: Cause) -> Laggard {
     Laggard { name, cause }
 }
 
-/// The id of a member, as the ledger has it.
+/// Formats a member's id in hexadecimal, as the certificate ledger stores it.
 pub(super) fn id(member: &Member) -> String {
     format!("{:x}", member.id)
 }

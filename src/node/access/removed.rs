@@ -1,8 +1,8 @@
 //! Revokes the certificates of members that were removed, by whatever command or node.
 //!
-//! The store forgets the name of a removed member, so each node keeps the names in its file. After
-//! `recover` or a restore the list begins anew: the former members must still be able to ask what
-//! has become of their cluster.
+//! The store forgets the name of a removed member, so each node keeps the names in `access.json`.
+//! After `recover` or a restore that list starts empty: the former members must still be able to
+//! ask whether their cluster was replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 use kat_upkeep::succession::is_continued;
 
-/// Notes the names of the members. Returns whether a member has come, was renamed, or has gone.
+/// Records the members' names in `access.json`. Returns whether a member was added, renamed or
+/// removed.
 pub(super) fn note_members(local: &NodeContext) -> bool {
     let cluster = local.replica.identity().cluster.to_string();
     let (members, mut has_changed) = (local.replica.reader().members(), false);
@@ -41,15 +42,17 @@ fn was_removed(local: &NodeContext, id: &str) -> bool {
     u64::from_str_radix(id, 16).is_ok_and(|id| local.replica.reader().was_removed(MemberId(id)))
 }
 
-/// Tells whether a node has replaced its own member, which takes its keys and keeps them.
+/// Returns whether a removed member was replaced by a new member on the same node, which keeps
+/// using the node's keys.
 fn lives_on(local: &NodeContext, id: &str) -> bool {
     let reader = local.replica.reader();
     let continues = |id| is_continued(MemberId(id), &reader.members(), &reader.removed_members());
     u64::from_str_radix(id, 16).is_ok_and(continues)
 }
 
-/// Revokes the removed members. `joined` has the nodes that tokens have admitted, by member id,
-/// and was read after `now`: no node is missing that had a certificate by then.
+/// Revokes the certificates of removed members. `joined` has the nodes that tokens have admitted,
+/// by member id. It must be read after `now`, so that it includes every node that had a certificate
+/// by then.
 pub(super) fn revoke(
     local: &NodeContext,
     joined: BTreeMap<String, KnownNode>,

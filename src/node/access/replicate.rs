@@ -1,4 +1,4 @@
-//! Keeps the ledger of this node and that in the store the same, and acts on it.
+//! Synchronizes this node's certificate ledger with the copy in the store, and acts on changes.
 
 use std::time::Duration;
 
@@ -21,33 +21,34 @@ use kat_server::errors::{Kind, Report, store};
 use kat_state::StateStore as _;
 use kat_wire::api::AgentClient;
 
-/// The key of the ledger. It is below the prefix that no version lets clients write.
+/// The store key of the certificate ledger. No version of kat lets clients write under its prefix.
 pub(super) const KEY: &str = "/kat/join/access";
 
-/// The route of the join port that receives the key of a new CA.
+/// The join port route that receives the private key of a new CA.
 pub(super) const NEW_KEY: &str = "/join/new-authority";
 
-/// How often the node acts without a change: it repeats what has failed.
+/// How often the node synchronizes the ledger without a change, to retry steps that have failed.
 const RETRY_EVERY: Duration = Duration::from_secs(3);
-/// The pause after each round, so that a client which keeps deleting the key causes little work.
+/// The delay after each synchronization, so that a client which keeps deleting the ledger key
+/// causes little work.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The pause before the key is watched again, which needs a raft leader.
+/// The delay before the ledger key is watched again. A watch needs a raft leader.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 
-/// The value of the key.
+/// The value of the ledger key: the certificate ledger, and the cluster that wrote it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
-    /// The UID of the cluster, and the key of the writer's CA. A snapshot of another cluster brings
-    /// its ledger along only together with its CA.
+    /// The UID of the writer's cluster; `authority` is the key hash of the writer's CA. A ledger in
+    /// a snapshot of another cluster is accepted only if this node shares that cluster's CA.
     uid: String,
     #[serde(default)]
     authority: String,
     pub(super) ledger: Ledger,
 }
 
-/// Puts the ledger of the store in force, before the node serves. A restored node with an outdated
-/// copy of its files gets its new CA here, so that no command sees the retired one.
+/// Enforces the store's certificate ledger before the node serves. A restored node with outdated
+/// `pki/` files gets its new CA here, so that no command sees the retired CA.
 pub(crate) fn prepare(local: &NodeContext) {
     merge_applied(local);
     let own = format!("{:x}", local.replica.identity().member.0);
@@ -57,12 +58,12 @@ pub(crate) fn prepare(local: &NodeContext) {
     }
 }
 
-/// Follows the store and the members. It never returns.
+/// Synchronizes the certificate ledger whenever its key or the member list changes. Never returns.
 pub(crate) async fn run(local: NodeContext) {
     tokio::join!(watch(&local), act(&local));
 }
 
-/// Merges every value that the key has had, also one that was deleted at once.
+/// Watches the ledger key and merges every value, even a value that was deleted immediately.
 async fn watch(local: &NodeContext) {
     loop {
         let next = Revision(local.replica.reader().revision() + 1);
@@ -102,14 +103,14 @@ async fn act(local: &NodeContext) {
     }
 }
 
-/// Catches up with the cluster, and then does all that is due.
+/// Catches up with the cluster by a linearizable read, and then calls `sync`.
 pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
     local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
     sync(local).await
 }
 
-/// Does all that is due on this node, and writes to the store what that lacks. A step that fails
-/// does not keep the others from being done.
+/// Performs this node's pending revocation, renewal and rotation steps, and writes missing ledger
+/// entries to the store. A step that fails does not prevent the other steps.
 pub(crate) async fn sync(local: &NodeContext) -> Result<(), Report> {
     merge_applied(local);
     let recorded = local.access.record_clients();
@@ -124,7 +125,8 @@ pub(crate) async fn sync(local: &NodeContext) -> Result<(), Report> {
     publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
 }
 
-/// Updates the copy of the record. An old directory of a replaced member never hears of a leader.
+/// Updates the copy of the node record in `access.json`, but only while there is a raft leader: the
+/// old data directory of a replaced member never sees one.
 fn copy_record(local: &NodeContext) -> Result<(), Report> {
     let record = local.record().ok().filter(|_| local.replica.status().leader.is_some());
     let Some(record) = record else { return Ok(()) };
@@ -133,13 +135,13 @@ fn copy_record(local: &NodeContext) -> Result<(), Report> {
 
 async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
     let step = take_steps(local, own)?;
-    // Before the report, at which the other nodes close the old connections.
+    // Reconnect before reporting the step, because the other nodes then close the old connections.
     local.access.if_keys_changed(local.peers.reconnect()).await;
     let url = local.location.config().api_url().to_string();
     step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
 }
 
-/// Brings the files to the state that the rotations in the ledger ask for.
+/// Updates the `pki/` files as the ledger's CA rotation requires. Returns the last completed step.
 fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
     let config = local.location.config();
     let node = subject(&config);
@@ -156,20 +158,20 @@ async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
     }
     let now = Timestamp::now();
     let joined = join::admitted(local).await?;
-    // After that linearizable read, the store here has the revocations of faster nodes.
+    // After that linearizable read, the local store has the revocations of faster nodes.
     merge_applied(local);
     removed::revoke(local, joined, now)
 }
 
-/// Writes the ledger unless the store has all of it. Two nodes may overwrite each other's value:
-/// each then sees the other's, and writes again.
+/// Writes this node's ledger to the store, unless the store has all of it. Two nodes may overwrite
+/// each other's value: each then merges the other's value, and writes again.
 pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
     let mut wanted = local.access.ledger();
     wanted.advance(&member_ids(local));
     if merge_applied(local) == wanted {
         return Ok(());
     }
-    // A phase must not end by an outdated list of members.
+    // Read linearizably, so that no rotation phase ends because of an outdated member list.
     let found = local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
     let stored = merge(local, &found.map(|kv| kv.value).unwrap_or_default());
     let members = member_ids(local);
@@ -190,7 +192,8 @@ fn member_ids(local: &NodeContext) -> Vec<String> {
     local.replica.reader().members().iter().map(id).collect()
 }
 
-/// Merges the value that the store of this node has, which needs no quorum.
+/// Merges the ledger in the local store into this node's ledger, and returns the stored one. This
+/// needs no quorum.
 pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
     let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
@@ -198,7 +201,8 @@ pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
     found.map(|kv| merge(local, &kv.value)).unwrap_or_default()
 }
 
-/// Merges a value of the key. Returns its ledger, which is empty if the value has none of ours.
+/// Merges a value of the ledger key into this node's ledger. Returns the ledger in the value, or an
+/// empty one if the value is invalid or belongs to another cluster.
 fn merge(local: &NodeContext, value: &[u8]) -> Ledger {
     let is_ours = |stored: &Stored| {
         local.record().is_ok_and(|record| record.uid == stored.uid)

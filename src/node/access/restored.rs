@@ -13,7 +13,7 @@ use crate::pki::{Pki, read_ledger};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
 
-/// The keys about access at the end of a snapshot.
+/// The join token keys and the certificate ledger at the last revision of a snapshot.
 #[derive(Default)]
 pub(crate) struct SnapshotAccess {
     tokens: BTreeSet<Vec<u8>>,
@@ -21,7 +21,7 @@ pub(crate) struct SnapshotAccess {
 }
 
 impl SnapshotAccess {
-    /// Takes a change. Changes come in the order of their revisions.
+    /// Applies one key version of the snapshot. Versions must arrive in revision order.
     pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
         if row.key == KEY.as_bytes() {
             row.value.clone_into(&mut self.ledger);
@@ -33,7 +33,7 @@ impl SnapshotAccess {
         }
     }
 
-    /// Adds the deletion of the tokens to the changes with which the restored store begins.
+    /// Adds a deletion of each join token to the changes with which the restored store begins.
     pub(crate) fn delete_tokens(&self, mut changes: Vec<KeyValue>) -> Vec<KeyValue> {
         changes.retain(|change| !self.tokens.contains(&change.key[..]));
         let deletion = |key: &Vec<u8>| KeyValue { key: key.clone().into(), ..KeyValue::default() };
@@ -41,7 +41,7 @@ impl SnapshotAccess {
         changes
     }
 
-    /// The warning about certificates for a node with this `pki/`, in lines.
+    /// Returns the lines of the warning about certificates, for a restore on a node with `pki_dir`.
     pub(crate) fn warning(&self, pki_dir: &Path) -> &'static [&'static str] {
         let Ok(pki) = Pki::open(pki_dir) else {
             return &[

@@ -1,4 +1,4 @@
-//! `kat-agent cert revoke` on the node.
+//! The node's handler for `kat-agent cert revoke`.
 
 use jiff::Timestamp;
 
@@ -9,10 +9,10 @@ use crate::context::node::NodeContext;
 use crate::join;
 use kat_server::errors::{Kind, Report};
 
-/// The longest name, in bytes.
+/// The maximum length of a certificate name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Revokes the certificates of a name here, and then on the other nodes.
+/// Revokes all certificates with a name, first on this node and then on the other nodes.
 pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, Report> {
     let shown = name.escape_debug();
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
@@ -44,7 +44,8 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, R
     Ok(Revoked { name: name.to_owned(), recorded, pending: laggards(local).await })
 }
 
-/// Refuses the names without a client certificate that another command must revoke.
+/// Checks a name that has no recorded client certificate. Refuses a member's name and `ca`, which
+/// other commands revoke.
 fn check_unrecorded(name: &str, is_member: bool) -> Result<(), Report> {
     let shown = name.escape_debug();
     if is_member {

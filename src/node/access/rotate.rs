@@ -1,4 +1,4 @@
-//! `kat-agent cert rotate-ca` on the node: begins a rotation, lets it go on, and reports it.
+//! The node's handler for `kat-agent cert rotate-ca`: begins, advances and reports a CA rotation.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
 use kat_upkeep::succession::is_continued;
 
-/// Sets the goal of the rotation, and returns without waiting for other nodes.
+/// Sets the goal of the CA rotation, and returns its state without waiting for other nodes.
 pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationState, Report> {
     if goal != Goal::Look {
         refresh(local).await?;
@@ -35,11 +35,11 @@ pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationSt
     state(local).await
 }
 
-/// Begins a rotation, unless one is open that can go on.
+/// Begins a CA rotation, unless an open rotation can continue.
 async fn begin(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
     if let Some(open) = unfinished(&ledger, &members) {
-        // The nodes with its key may have been removed, or lost before a restore.
+        // The nodes with the new CA's key may have been removed, or lost before a restore.
         let has_key = |member: &Member| open.step_of(&id(member)) >= Some(Step::HasKey);
         if members.iter().any(has_key) || local.access.new_key()?.is_some() {
             return Ok(());
@@ -51,7 +51,7 @@ async fn begin(local: &NodeContext) -> Result<(), Report> {
     Ok(())
 }
 
-/// Lets the nodes switch to the new CA, and notes that a command waits for that.
+/// Lets the nodes switch to the new CA, and records that a command waits for the rotation to end.
 async fn finish(local: &NodeContext) -> Result<(), Report> {
     if local.access.ledger().open_rotation().is_some_and(|open| !open.finishes) {
         let mut unable = waiting(local, None, &local.replica.reader().members()).await;
@@ -79,7 +79,7 @@ fn refuse_for(unable: &[Laggard]) -> Result<(), Report> {
     Err(Kind::UNSAFE.report(what, fix).because(Laggard::lines(unable)))
 }
 
-/// The rotation, as long as a member has a step to do.
+/// Returns the ledger's CA rotation, unless every member has completed all its steps.
 fn unfinished<'a>(ledger: &'a Ledger, members: &[Member]) -> Option<&'a Rotation> {
     let is_open = |rotation: &&Rotation| {
         rotation.phase < Phase::Done || members.iter().any(|member| is_behind(rotation, member))
@@ -97,7 +97,8 @@ fn is_behind(rotation: &Rotation, member: &Member) -> bool {
     }
 }
 
-/// The members that a rotation waits for. Without one: those that could not take part.
+/// Returns the members that `rotation` waits for. If `rotation` is `None`, returns the members that
+/// could not take part in a new one.
 async fn waiting(
     local: &NodeContext,
     rotation: Option<&Rotation>,
@@ -147,8 +148,8 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
     })
 }
 
-/// The former members that have had the key of the newest CA. Those that a recovery or a restore
-/// has left behind are known only by their ids. A node that has replaced itself is not one.
+/// Returns the former members that have had the newest CA's private key. Members dropped by a
+/// recovery or a restore are listed by id. A node that has replaced its own member is not listed.
 fn exposed_to(ledger: &Ledger, members: &[Member], removed: &[MemberId]) -> Vec<String> {
     let lives_on = |id: &str| {
         u64::from_str_radix(id, 16).is_ok_and(|id| is_continued(MemberId(id), members, removed))
@@ -162,7 +163,8 @@ fn exposed_to(ledger: &Ledger, members: &[Member], removed: &[MemberId]) -> Vec<
     ledger.exposed_to().into_iter().chain(lost.map(|id| format!("member {id}"))).collect()
 }
 
-/// The clients that have a valid certificate of a CA.
+/// Returns the names of the clients with a valid certificate from the CA whose key hash is
+/// `authority`.
 fn clients_of(ledger: &Ledger, authority: &str) -> BTreeSet<String> {
     let now = Timestamp::now().as_second();
     let clients = ledger.clients.values().filter(|it| it.authority == authority);

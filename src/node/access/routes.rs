@@ -1,4 +1,4 @@
-//! The routes about certificates: of the admin socket, of the peer port, and of the join port.
+//! The HTTP routes for revocation and CA rotation, on the admin socket, peer port and join port.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use super::rotate::rotate;
 use crate::admin::{Answer, post_json};
 use crate::context::node::NodeContext;
 
-/// The route of the join port that returns the endorsements of the cluster's CAs.
+/// The join port route that returns each new CA's certificate, endorsed by the CA before it.
 pub(crate) const SUCCESSORS: &str = "/join/successors";
 
-/// The routes of the admin socket.
+/// Returns the admin socket routes of `kat-agent cert`.
 pub(crate) fn for_admin() -> Router<NodeContext> {
     Router::new()
         .route("/certs/publish", post(publish))
@@ -25,15 +25,15 @@ pub(crate) fn for_admin() -> Router<NodeContext> {
         .route("/certs/rotate", post_json(async |local, goal| rotate(&local, goal).await))
 }
 
-/// The routes of the peer port.
+/// Returns the peer port routes that report this node's revocations and its readiness to rotate.
 pub(crate) fn for_members() -> Router<NodeContext> {
     Router::new()
         .route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
         .route(REPLACES_KEY, get(async |State(local): State<NodeContext>| can_rotate(&local)))
 }
 
-/// The routes of the join port. The caller needs no certificate: only the expected key is taken,
-/// and endorsements are public.
+/// Returns the join port routes for CA rotation. The caller needs no certificate: only the expected
+/// CA key is accepted, and endorsements are public.
 pub(crate) fn for_join_port() -> Router<NodeContext> {
     Router::new().route(NEW_KEY, post(receive_key)).route(SUCCESSORS, get(successors))
 }

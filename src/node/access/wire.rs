@@ -2,33 +2,33 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A member that has not done what the others have.
+/// A member that has not yet enforced a revocation, or completed a step of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Laggard {
     /// The member's name, or else its id.
     pub name: String,
-    /// The reason.
+    /// Why the member lags.
     pub cause: Cause,
 }
 
-/// The reason why a member lags.
+/// The reason why a member has not enforced a revocation, or completed a step of a CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Cause {
-    /// It does not answer.
+    /// The member does not respond.
     Silent,
-    /// Its version cannot do it.
+    /// The member runs a version of kat that does not support the operation.
     OldVersion,
-    /// It answers, and has not done it yet.
+    /// The member responds, but has not completed the operation yet.
     Slow,
-    /// It waits for the key of the new CA.
+    /// The member is waiting for the private key of the new CA.
     LacksKey,
-    /// It answers, but makes no progress.
+    /// The member responds, but its replica makes no progress.
     Stuck,
 }
 
 impl Laggard {
-    /// Describes some members, a line each.
+    /// Formats each lagging member and its cause on a line of its own.
     pub fn lines(laggards: &[Laggard]) -> String {
         laggards.iter().map(Laggard::to_string).collect::<Vec<_>>().join("\n")
     }
@@ -52,50 +52,50 @@ impl std::fmt::Display for Laggard {
 pub struct Revoked {
     /// The name in the certificates.
     pub name: String,
-    /// How many client certificates of the name are on record.
+    /// The number of client certificates with the revoked name that the ledger records.
     pub recorded: usize,
-    /// The members that do not refuse them yet.
+    /// The members that do not enforce the revocation yet.
     pub pending: Vec<Laggard>,
 }
 
-/// How far a rotation is to go.
+/// The state to which `cert rotate-ca` asks the node to advance the CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Goal {
-    /// Nothing is changed.
+    /// Only report the rotation's state, and change nothing.
     Look,
     /// All nodes trust the old CA and a new one. A rotation begins unless one is open.
     TrustBoth,
-    /// All nodes have certificates of the new CA, and trust only that one.
+    /// All nodes have certificates from the new CA, and trust only the new CA.
     DropOld,
-    /// The operator has seen the end of the rotation: the next command begins another.
+    /// The operator has seen the end of the rotation, so the next command begins a new rotation.
     Reported,
 }
 
-/// The state of the rotation.
+/// The state of the CA rotation, as `cert rotate-ca` reports it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RotationState {
-    /// The name of the cluster, with which the operator confirms.
+    /// The cluster name, which the operator types to confirm the rotation.
     pub cluster: String,
     /// Whether a rotation has begun, and some node still trusts the old CA.
     pub is_open: bool,
-    /// Whether all nodes have come as far as to trust the new CA.
+    /// Whether all nodes trust the new CA.
     pub is_trusted: bool,
-    /// Whether the nodes go on to drop the old CA.
+    /// Whether the operator has told the nodes to switch to the new CA and drop the old one.
     pub finishes: bool,
     /// The members that the rotation waits for, or would wait for.
     pub waiting: Vec<Laggard>,
-    /// The clients whose only valid certificates on record are from the old CA.
+    /// The clients whose only valid recorded certificates are from the old CA.
     pub clients: Vec<String>,
     /// The nodes that were removed after the newest CA was made, and so have had its key.
     pub exposed_to: Vec<String>,
     /// Whether the last rotation has ended after its command was interrupted.
     #[serde(default)]
     pub is_unreported: bool,
-    /// The members that still use a key from before the last rotation, which has ended.
+    /// The members that still use a node key from before the last completed rotation.
     #[serde(default)]
     pub kept_keys: Vec<String>,
-    /// Whether the node that answers replaces its key in a rotation. Release 0.2.0 does not.
+    /// Whether the responding node replaces its node key in a rotation. Release 0.2.0 does not.
     #[serde(default)]
     pub replaces_key: bool,
 }
