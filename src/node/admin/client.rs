@@ -22,30 +22,31 @@ use kat_server::member::SOCKET;
 use kat_server::member::status::Asked;
 use kat_server::process::start_command;
 
-/// The most bytes of a response that is read as a whole.
+/// The maximum size, in bytes, of a response body that is buffered in memory.
 const RESPONSE_MAX: usize = 64 << 20;
-/// The longest wait for a response to begin. Some requests wait for a quorum.
+/// The timeout for the response headers. Some requests wait for a quorum.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The running node of a data directory, for a command on the same machine.
+/// A client of the admin socket, through which a command calls the node of a local data directory.
 #[derive(Clone, Debug)]
 pub struct Admin {
     data_dir: PathBuf,
 }
 
 impl Admin {
-    /// The node of this data directory, which may be stopped.
+    /// Creates a client for the node of `data_dir`, without connecting. The node may be stopped.
     pub(crate) fn of(data_dir: &Path) -> Admin {
         Admin { data_dir: data_dir.to_owned() }
     }
 
-    /// Reads a page.
+    /// Sends a GET request, and decodes the JSON response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.read(self.open(Method::GET, path, Vec::new(), TIMEOUT).await?).await
     }
 
-    /// Asks a query.
+    /// Sends the named query with JSON `arguments`, and decodes the response. `limit` is the
+    /// timeout.
     pub(super) async fn query<T: DeserializeOwned>(
         &self,
         name: &str,
@@ -55,13 +56,14 @@ impl Admin {
         self.read(self.open(Method::POST, &format!("/query/{name}"), arguments, limit).await?).await
     }
 
-    /// Names the node, and checks whether it is current. One of 0.3.0 confirms nothing.
+    /// Pings the node, and returns its identity and whether it serves linearizable reads. A node of
+    /// 0.3.0 reports neither.
     pub async fn asked(&self) -> Result<Asked, Failure> {
         let asked: Option<_> = self.query("ping", b"null".into(), PING_TIMEOUT).await?;
         Ok(asked.unwrap_or(Asked { name: "this node of 0.3.0".to_owned(), ..Asked::default() }))
     }
 
-    /// Sends a request that may change something.
+    /// Sends a POST request with a JSON body, and decodes the JSON response.
     pub async fn post<B: Serialize, T: DeserializeOwned>(
         &self,
         path: &str,
@@ -127,7 +129,7 @@ impl Admin {
     async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
         let body = to_bytes(Body::new(response.into_body()), RESPONSE_MAX).await;
         let body = body.map_err(|why| self.interrupted(&why))?;
-        // A page without a result has an empty body.
+        // A route without a result responds with an empty body.
         let text = if body.is_empty() { &b"null"[..] } else { &body };
         Ok(serde_json::from_slice(text).map_err(|why| self.garbled(&why))?)
     }
@@ -144,8 +146,8 @@ impl Admin {
     }
 }
 
-/// Another path of the socket, valid while the returned file is open: the path of a Unix socket
-/// has at most 107 bytes, and a data directory may have a longer one.
+/// Returns the open data directory, and a short path to its socket that is valid while the
+/// directory stays open. A Unix socket path has at most 107 bytes, and `data_dir` may be longer.
 pub(super) fn short(data_dir: &Path) -> io::Result<(File, PathBuf)> {
     let directory = File::open(data_dir)?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());

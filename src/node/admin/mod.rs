@@ -4,9 +4,9 @@
 //! user can open. Commands therefore work regardless of the store's users, certificates and
 //! quorum, and with several nodes on one machine.
 //!
-//! `server.rs` listens on the socket, and `client.rs` sends requests to it. Commands that
-//! work for every kind of member ask queries of a `target.rs`: this socket, or the endpoints of
-//! `remote.rs`. `probe.rs` finds out which member serves one.
+//! `server.rs` listens on the socket, and `client.rs` sends requests to it. Commands that work for
+//! every kind of member send their queries to a `Target` (`target.rs`): either this socket, or the
+//! client endpoints of `remote.rs`. `probe.rs` finds out which member serves an endpoint.
 
 mod client;
 mod probe;

@@ -12,16 +12,17 @@ use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::query::{QueryRequest, QueryResponse};
 use kat_server::member::status::{APPLY_WITHIN, Asked};
 
-/// An endpoint that answers.
+/// The result of probing a client endpoint: the connection, and the member that responded on it.
 pub(crate) struct Probe {
     pub(crate) connection: Arc<Connection>,
     pub(crate) asked: Asked,
-    /// Whether its member serves queries; stock etcd and kat 0.2 do not.
+    /// Whether the member serves kat's query API; stock etcd and kat 0.2 do not.
     pub(crate) has_queries: bool,
 }
 
 impl Probe {
-    /// Asks an endpoint, through etcd's API if its member does not describe itself.
+    /// Probes an endpoint with the `ping` query, or with etcd's API if the member does not describe
+    /// itself in response.
     pub(super) async fn of(connection: Arc<Connection>, limit: Duration) -> Result<Probe, Status> {
         let answer = match query(&connection, "ping", Bytes::from_static(b"null"), limit).await {
             Err(why) if why.code() != Code::Unimplemented => return Err(why),
@@ -46,7 +47,7 @@ impl Probe {
     }
 }
 
-/// Asks a query on one connection.
+/// Sends the named query on one connection, and returns the encoded response.
 pub(crate) async fn query(
     connection: &Connection,
     name: &str,
@@ -66,7 +67,7 @@ pub(crate) async fn status(
     connection.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}, limit).await
 }
 
-/// Tries a linearizable read, which a learner does not serve.
+/// Tries a linearizable read. Returns `None` for a learner, which does not serve such reads.
 pub(crate) async fn read(connection: &Connection, is_learner: bool) -> Option<Result<(), Status>> {
     if is_learner {
         return None;

@@ -18,9 +18,10 @@ use kat_wire::net::connection::{
     Connection, Login, cause, is_denied, is_unidentified, lacks_quorum,
 };
 
-/// The time for which a query waits for further endpoints, which may be of another cluster.
+/// How long to wait for the remaining endpoints after a usable member has responded. They may turn
+/// out to belong to another cluster.
 const STRAGGLERS: Duration = Duration::from_millis(300);
-/// How long a login is repeated while the cluster has no raft leader, and the pause between.
+/// How long a login is retried, every `RETRY_AFTER`, while the cluster has no raft leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -34,11 +35,11 @@ pub struct Remote {
     pub(crate) has_credentials: bool,
     tls: Option<ClientTls>,
     login: Login,
-    /// The endpoint that has answered the last query.
+    /// The connection that was chosen for the last query.
     chosen: Mutex<Option<Arc<Connection>>>,
 }
 
-/// The errors of the endpoints, each with its URL.
+/// The URL and the gRPC error of each endpoint that failed.
 pub(crate) type Refusals = Vec<(String, Status)>;
 
 impl Remote {
@@ -56,8 +57,8 @@ impl Remote {
         Remote { connections, timeout, has_credentials, tls, login, chosen: Mutex::default() }
     }
 
-    /// Connects to a URL of the member list. A password that the operator sends only over TLS does
-    /// not go to a URL without TLS.
+    /// Returns a connection to a URL from the member list. If all the operator's endpoints use TLS,
+    /// the password is not sent to a URL without TLS.
     pub(crate) fn connect(&self, url: &str) -> Arc<Connection> {
         if let Some(known) = self.connections.iter().find(|it| it.url == url) {
             return Arc::clone(known);
@@ -72,8 +73,8 @@ impl Remote {
         Arc::new(connection)
     }
 
-    /// Chooses the member for a query: that of the last one while it is current, or else the first
-    /// that is, or else the first that serves queries.
+    /// Chooses the member for a query. Prefers the last query's member while it serves linearizable
+    /// reads, then the first member that serves them, then the first that serves queries at all.
     pub(super) async fn choose(&self, name: &str) -> Result<Probe, Report> {
         let last = self.chosen.lock().clone();
         if let Some(last) = last
@@ -101,14 +102,15 @@ impl Remote {
         Err(report(name, &refusals))
     }
 
-    /// Chooses the member for a call of etcd's API, preferably a current one.
+    /// Chooses the member for a call of etcd's API, preferably one that serves linearizable reads.
     pub(crate) async fn any(&self, name: &str) -> Result<Probe, Report> {
         let (probes, refusals) = self.probe(&self.connections, STRAGGLERS).await;
         check_one_cluster(&probes)?;
         probes.into_iter().next().ok_or_else(|| report(name, &refusals))
     }
 
-    /// Returns the further client URLs in the member list of an endpoint.
+    /// Returns connections to the client URLs in an endpoint's member list that the operator did
+    /// not name.
     async fn listed(&self, at: &Probe) -> Vec<Arc<Connection>> {
         let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
         let list: Result<MemberListResponse, _> =
@@ -118,8 +120,8 @@ impl Remote {
         further.map(|url| self.connect(url)).collect()
     }
 
-    /// Probes endpoints at the same time. Once a current member serves queries, the others have
-    /// only the time `rest`. The result begins with the current members.
+    /// Probes endpoints concurrently. Once a member serves both queries and linearizable reads, the
+    /// wait for each further endpoint is `rest`. Members that serve linearizable reads come first.
     pub(crate) async fn probe(
         &self,
         all: &[Arc<Connection>],
@@ -166,7 +168,7 @@ fn check_one_cluster(probes: &[Probe]) -> Result<(), Report> {
     Err(Report::usage(what, "name the members of one cluster in --endpoints"))
 }
 
-/// Whether another member may answer what this one has not.
+/// Returns whether an error may be specific to one endpoint, so that another member may succeed.
 fn is_lost(why: &Status) -> bool {
     matches!(
         why.code(),
@@ -216,7 +218,7 @@ fn is_answer(why: &Status) -> bool {
     std::error::Error::source(why).is_none() && !is_lost(why) && !is_not_grpc(why)
 }
 
-/// Whether an HTTP server has answered with an error page, which tonic has failed to decode.
+/// Whether the endpoint has sent a plain HTTP error response instead of a gRPC response.
 fn is_not_grpc(why: &Status) -> bool {
     why.message().starts_with("this is the peer port")
         || why.code() == Code::Internal

@@ -21,7 +21,7 @@ use kat_server::errors::{Failure, Report, disk};
 use kat_server::member::SOCKET;
 use kat_wire::api::Listener;
 
-/// The response to a request that fails. The client prints the error as its own.
+/// The HTTP error response of a failed request. The client prints the error as its own.
 pub(crate) struct Refusal(Failure);
 
 impl<T: Into<Failure>> From<T> for Refusal {
@@ -40,7 +40,8 @@ impl IntoResponse for Refusal {
 /// The response of a route that returns JSON.
 pub(crate) type Answer<T> = Result<Json<T>, Refusal>;
 
-/// Makes a POST route that takes and returns JSON. `answer` gets the state and the request.
+/// Creates a POST route with a JSON request and response. The handler `answer` gets the router's
+/// state and the decoded request.
 pub(crate) fn post_json<S, Q, A, F>(
     answer: impl Fn(S, Q) -> F + Copy + Send + Sync + 'static,
 ) -> MethodRouter<S>
@@ -66,8 +67,8 @@ pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
     bind().map_err(|why| disk("create", &path, &why))
 }
 
-/// Makes `path` a further name of the socket of a data directory. It is a symbolic link, so the
-/// permissions of that directory apply. Only a link through which no node answers is replaced.
+/// Creates a symbolic link at `path` to the admin socket of `data_dir`, so that directory's
+/// permissions still apply. An existing link is replaced only if no node accepts connections on it.
 pub(crate) fn link(data_dir: &Path, path: &Path) -> io::Result<()> {
     let socket = absolute(data_dir.join(SOCKET))?;
     if fs::canonicalize(path).is_ok_and(|found| fs::canonicalize(&socket).ok() == Some(found)) {

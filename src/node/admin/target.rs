@@ -1,4 +1,4 @@
-//! [`Target`]: the member of which a command asks queries, on this machine or at its endpoints.
+//! [`Target`]: the member to which a command sends queries, on this machine or at an endpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use kat_server::member::ForAll;
 use kat_server::member::status::Asked;
 use kat_wire::transport::Answered;
 
-/// The time that a member has beyond that of the members which it asks.
+/// The extra timeout for a member that forwards a query to all members, added to their timeout.
 const MARGIN: Duration = Duration::from_secs(5);
 
-/// The member of which a command asks queries; cheap to clone. Its connections belong to the
+/// The member to which a command sends queries; cheap to clone. Its connections belong to the Tokio
 /// runtime of its first query.
 #[derive(Clone)]
 pub enum Target {
-    /// The node of a data directory.
+    /// The node of a local data directory, reached through its admin socket.
     Node(Admin),
-    /// One of some endpoints, preferably a current member.
+    /// One of several client endpoints, preferably a member that serves linearizable reads.
     Remote(Arc<Remote>),
 }
 
 impl Target {
-    /// Asks a query, which may take `limit`.
+    /// Sends the named query, and decodes the response. `limit` is the timeout.
     pub async fn ask<Q: Serialize, A: DeserializeOwned>(
         &self,
         name: &str,
@@ -42,7 +42,7 @@ impl Target {
         admin.query(name, arguments, limit).await
     }
 
-    /// Does the same, and returns the member that has answered too.
+    /// Sends the named query, and returns the response and the identity of the member that sent it.
     pub async fn ask_named<Q: Serialize, A: DeserializeOwned>(
         &self,
         name: &str,
@@ -65,7 +65,8 @@ impl Target {
         }
     }
 
-    /// Has the member ask a query of all members, each of which may take `limit`.
+    /// Has the target forward the named query to all members. `limit` is the timeout for each
+    /// member.
     pub async fn ask_all<Q: Serialize, A: DeserializeOwned>(
         &self,
         name: &str,
@@ -77,7 +78,7 @@ impl Target {
     }
 }
 
-/// Reports an answer that this release cannot read.
+/// Returns the error for query arguments or a response that this release cannot encode or decode.
 pub(crate) fn garbled(name: &str, why: &serde_json::Error) -> Report {
     let what = format!("the query {name} has an unexpected form");
     Kind::QUERY.report(what, "run the command with the same release as the members").because(why)
