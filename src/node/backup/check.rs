@@ -1,4 +1,4 @@
-//! Reads a snapshot, and tells whether a store can be made of it.
+//! Verifies a snapshot file: its hash, and that a store can be restored from it.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -12,16 +12,17 @@ use super::progress::Progress;
 use kat_core::store::{Examined, ImportError, VisitKey, examine_snapshot, verify_snapshot};
 use kat_server::errors::{Kind, Report, newer};
 
-/// Whether a file must have a hash.
+/// Whether a snapshot file must end with its SHA-256 hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hash {
-    /// It must, so that all damage is found.
+    /// The hash is required, so that all damage is detected.
     Required,
-    /// A copy of a member's database has none.
+    /// The hash may be missing, as in a plain copy of a member's database.
     Optional,
 }
 
-/// Reads a file twice at the same time: for its hash, and for its rows.
+/// Verifies a snapshot with two concurrent reads: one checks the hash, and the other parses the
+/// rows and passes each key version to `visit`.
 pub(crate) fn check(
     path: &Path,
     file: &File,
@@ -55,8 +56,8 @@ pub(crate) fn check(
     Ok(examined)
 }
 
-/// Lets the kernel forget the content of a file, so that it is read from the disk, and other
-/// files stay in memory.
+/// Drops a file from the page cache, so that the next read comes from the disk and other files stay
+/// cached.
 pub(crate) fn drop_from_memory(file: &File) {
     if let Err(why) = fadvise(file, 0, None, Advice::DontNeed) {
         tracing::debug!(%why, "cannot drop a backup from the page cache");

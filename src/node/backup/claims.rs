@@ -1,8 +1,9 @@
-//! Records in a directory of backups which data directories they come from.
+//! Records in a backup directory which data directories its backups come from.
 //!
 //! A trial restore, or a copy of a data directory, has the cluster's name, UID and `backupPath`.
-//! Its backups would pass for those of the real node, and its retention would delete them. So each
-//! node leaves a hidden file that names its data directory, and a copy looks for such files first.
+//! Its backups would look like those of the real node, and its retention would delete the real
+//! ones. So each node writes a claim: a hidden file that names its data directory. A copy looks for
+//! claims first.
 
 use std::fs;
 use std::io;
@@ -16,39 +17,40 @@ use crate::files::{read_json, write_json};
 
 const ENDING: &str = ".owner";
 
-/// The data directory of a node that keeps its backups in a directory.
+/// A node's claim on a backup directory: the host and data directory that the backups come from.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Claim {
-    /// Without links.
+    /// The node's data directory, with symbolic links resolved.
     pub(super) data_dir: PathBuf,
     host: String,
 }
 
 impl Claim {
-    /// The claim of a data directory on this machine.
+    /// Creates the claim for a data directory on this machine.
     pub(super) fn of(data_dir: &Path) -> io::Result<Claim> {
         Ok(Claim { data_dir: fs::canonicalize(data_dir)?, host: host() })
     }
 
-    /// Writes the claim into a directory of backups, unless it is there already.
+    /// Writes the claim into a backup directory, unless it is there already.
     pub(super) fn write(&self, directory: &Path, owner: &Owner) -> io::Result<()> {
         write_json(&file_of(directory, owner), self)
     }
 
-    /// Whether the data directory is known to hold no node of the cluster any more.
+    /// Returns whether the claim's data directory is known to hold no node of `owner`'s cluster any
+    /// more.
     pub(super) fn has_lapsed(&self, owner: &Owner) -> bool {
         self.host == host()
             && match inspect(&self.data_dir) {
                 Ok(Contents::Node(record)) => Owner::of(&record).uid != owner.uid,
                 Ok(_) => true,
-                // It may belong to another user.
+                // The directory may belong to another user.
                 Err(_) => false,
             }
     }
 }
 
-/// Returns the claims of the nodes of a cluster in a directory of backups.
+/// Returns the claims that nodes of `owner`'s cluster have written into a backup directory.
 pub(super) fn of_cluster(directory: &Path, owner: &Owner) -> Vec<Claim> {
     let is_claim = |name: &str| name.starts_with(&prefix(owner)) && name.ends_with(ENDING);
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -56,7 +58,7 @@ pub(super) fn of_cluster(directory: &Path, owner: &Owner) -> Vec<Claim> {
     files.filter_map(|file| read_json(&file.path())).collect()
 }
 
-/// Returns the claim of one node in a directory of backups.
+/// Returns the claim that the node `owner` has written into a backup directory, if any.
 pub(super) fn of_node(directory: &Path, owner: &Owner) -> Option<Claim> {
     read_json(&file_of(directory, owner))
 }

@@ -1,8 +1,8 @@
 //! [`Destination`]: the directory that a restore replaces.
 //!
 //! The store stays on the disk that the operator has chosen. rename(2) moves a link and not its
-//! target, and cannot move a mount point. So links are resolved first, and where the data
-//! directory cannot be exchanged as a whole, the directory `member` in it is.
+//! target, and cannot move a mount point. So links are resolved first, and if the data directory
+//! cannot be exchanged as a whole, only its subdirectory `member` is exchanged.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,20 +12,20 @@ use rustix::fs::{Access, access};
 use kat_server::errors::{Kind, Report, quoted};
 use kat_server::member::{MEMBER, is_mount_point};
 
-/// Links that are followed in a row, as in Linux.
+/// The maximum number of symbolic links that are followed in a row, as in Linux.
 const LINKS_MAX: usize = 40;
 
 /// The directory that a restore replaces, with links resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Destination {
-    /// The data directory.
+    /// The restore replaces the whole data directory.
     Whole(PathBuf),
-    /// The directory of the member. All other files of the node stay.
+    /// The restore replaces only the `member` directory. All other files of the node stay.
     Member(PathBuf),
 }
 
 impl Destination {
-    /// Chooses the directory, and changes nothing.
+    /// Chooses the directory that a restore into `data_dir` replaces. Changes nothing.
     pub(crate) fn of(data_dir: &Path) -> Result<Destination, Report> {
         let [whole, member] = candidates(data_dir);
         for (path, target) in [(data_dir, &whole), (&data_dir.join(MEMBER), &member)] {
@@ -74,7 +74,8 @@ fn resolve(path: &Path) -> PathBuf {
     path
 }
 
-/// Returns a link or a mount point in a directory, which would leave with the directory.
+/// Returns a symbolic link or mount point inside `directory`, which renaming the directory would
+/// move too.
 fn pinned(directory: &Path) -> Option<PathBuf> {
     let mut paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     paths.find(|path| path.is_symlink() || is_mount_point(path))

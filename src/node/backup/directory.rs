@@ -1,11 +1,11 @@
-//! Finds the data directory that a command means, and the backups of its node.
+//! Finds the data directory that a command operates on, and the backup directory of its node.
 //!
-//! The default directory of backups depends on the user and the environment of the node, and a
-//! command may have others: root in a cron job, for example. So the node records the directory
-//! that it uses.
+//! The default backup directory depends on the node's user and environment, and a command may run
+//! with different ones, such as root in a cron job. So the node records the directory that it uses.
 //!
-//! Two directories are never written to: one whose disk is not mounted, and one with the backups
-//! of the node that this one is a copy of. Such a copy keeps its backups beside its data directory.
+//! Two backup directories are never written to: one whose disk is not mounted, and one that belongs
+//! to the node of which this node is a copy. Such a copy keeps its backups beside its data
+//! directory.
 
 use std::fs;
 use std::io;
@@ -26,23 +26,24 @@ use kat_server::config::{Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::MEMBER;
 
-/// The file with [`Recorded`], in the directory of the member.
+/// The file in the `member` directory that holds [`Recorded`].
 const RECORDED: &str = "backups.json";
 
-/// The default data directory and backups of a user and of the system, below their common parent.
+/// The default data and backup directories, for a user and for the system, relative to their common
+/// parent.
 const LAYOUTS: [(&str, &str); 2] = [("kat/etcd", "kat/backups"), ("kat-agent/etcd", "kat/backups")];
 
-/// The directories with which a node ran last.
+/// The content of `backups.json`: the data and backup directories with which a node last ran.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Recorded {
-    /// Without links. A copy of the data directory elsewhere does not own these backups.
+    /// The data directory, with links resolved. A copy of it elsewhere does not own the backups.
     data_dir: PathBuf,
     backup_path: PathBuf,
     /// The mount point that `backup_path` was below.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount_point: Option<PathBuf>,
-    /// Whether the data was restored or copied to this place, and has not claimed `backup_path`.
+    /// Whether the data directory was restored or copied, and has not claimed `backup_path` yet.
     #[serde(default)]
     is_copy: bool,
 }
@@ -60,7 +61,8 @@ pub(crate) fn find(inputs: &Inputs) -> Result<Place, Failure> {
     Ok(Place { config, paths, contents })
 }
 
-/// Returns the directories of the node. A configured `backupPath` is replaced only for a copy.
+/// Returns the directories of the existing node. A configured `backupPath` is overridden only if
+/// the data directory is a copy.
 pub(crate) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
     let mut place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
@@ -73,15 +75,16 @@ pub(crate) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
     Ok(place)
 }
 
-/// Returns the directory for the backups of a node. For a copy this reads `backupPath`, whose disk
-/// may not answer.
+/// Returns the backup directory that a node may write to. For a copied data directory this reads
+/// `backupPath`, whose disk may hang.
 pub(crate) fn own(paths: &Paths) -> PathBuf {
     let is_taken = present(paths).is_ok_and(|now| now.is_copy) && is_of_another_node(paths);
     if is_taken { beside(&paths.data_dir) } else { paths.backup_path.clone() }
 }
 
-/// Whether another data directory of the cluster has `backupPath`. A copy that has once given way
-/// does so even after the loss of that directory: then its backups matter most.
+/// Returns whether another data directory of the cluster has claimed `backupPath`. A copy that has
+/// switched to its own backup directory stays there even after the original is lost, because the
+/// original's backups then matter most.
 fn is_of_another_node(paths: &Paths) -> bool {
     let (Ok(Contents::Node(record)), Ok(own)) =
         (inspect(&paths.data_dir), Claim::of(&paths.data_dir))
@@ -100,18 +103,18 @@ fn is_of_another_node(paths: &Paths) -> bool {
     }
     let has_given_way = beside(&paths.data_dir).exists();
     let is_free = |claim: &Claim| !has_given_way && claim.has_lapsed(&owner);
-    // A node that has moved keeps its place, also in a directory that other nodes share.
+    // A moved node keeps its backup directory, even if other nodes share that directory.
     let has_moved = claims::of_node(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
     let is_own = |claim: &Claim| claim.data_dir == own.data_dir;
     !(has_moved || claims.iter().any(is_own) || claims.iter().all(is_free))
 }
 
-/// The directory for the backups of a copy.
+/// Returns the backup directory of a copied data directory: its path with the suffix `-backups`.
 fn beside(data_dir: &Path) -> PathBuf {
     with_suffix(&fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.into()), "-backups")
 }
 
-/// Refuses a directory of backups whose disk is not mounted.
+/// Refuses a backup directory whose disk is not mounted.
 pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Report> {
     let seen = read(data_dir).and_then(|recorded| recorded.mount_point);
     let Some(AbsentMount { path, evidence }) = absent_mount(directory, data_dir, seen.as_deref())
@@ -138,7 +141,8 @@ pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Rep
     Err(Kind::IO.report(what, fix).because(why))
 }
 
-/// Marks `backupPath` as this node's, and records its disk. It exists, and its disk is mounted.
+/// Claims `backupPath` for this node, and records its mount point. The directory must exist, and
+/// its disk must be mounted.
 pub(crate) fn claim(paths: &Paths, owner: &Owner) -> io::Result<()> {
     let mut now = present(paths)?;
     now.mount_point = mount_of(&paths.backup_path, &paths.data_dir);
@@ -147,12 +151,12 @@ pub(crate) fn claim(paths: &Paths, owner: &Owner) -> io::Result<()> {
     write_json(&paths.data_dir.join(MEMBER).join(RECORDED), &now).and(claimed)
 }
 
-/// Records the directory of backups in the directory of a member, unless it is there already.
+/// Writes `backups.json` into the directory `member`, unless the file is up to date.
 pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
     write_json(&member.join(RECORDED), &present(paths)?)
 }
 
-/// Returns the record that fits these paths and the history of the data directory.
+/// Computes the content of `backups.json` from `paths` and the data directory's earlier record.
 fn present(paths: &Paths) -> io::Result<Recorded> {
     let (data_dir, backup_path) = (fs::canonicalize(&paths.data_dir)?, paths.backup_path.clone());
     let Some(earlier) = read(&data_dir) else {

@@ -15,10 +15,12 @@ use kat_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kat_server::errors::{Kind, Report};
 
 const METHOD: &str = "/etcdserverpb.Maintenance/Snapshot";
-/// The silence after which the member is asked for its status, and its time for the answer.
+/// How long the snapshot stream may be idle before the member's status is checked; also the timeout
+/// of that check.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Copies the store of one of the endpoints, and returns a warning if that member is not current.
+/// Writes a snapshot from one of the endpoints to `out`. Returns a warning if that member may be
+/// stale, because it serves no linearizable read.
 pub(crate) async fn download(
     remote: &Remote,
     out: impl Write,
@@ -36,7 +38,8 @@ pub(crate) async fn download(
     }
 }
 
-/// Checks the hash on the way, because a pipe cannot be read back. The last piece is the hash.
+/// Streams a snapshot to `out`, and verifies the hash on the way, because a pipe cannot be read
+/// back. The last chunk is the hash.
 async fn copy(
     connection: &Connection,
     mut out: impl Write,
@@ -67,7 +70,8 @@ async fn copy(
     out.write_all(&hash).and_then(|()| out.flush()).map_err(failed)
 }
 
-/// Waits for a piece for as long as the member answers: it measures a large store before the first.
+/// Waits for the next chunk as long as the member responds to `Status`: measuring a large store
+/// delays the first chunk.
 async fn next(
     connection: &Connection,
     pieces: &mut Streaming<SnapshotResponse>,
@@ -80,7 +84,7 @@ async fn next(
     }
 }
 
-/// Reports a snapshot that has not arrived whole.
+/// Returns the error for a snapshot stream that ended early.
 pub(crate) fn cut_off(why: impl std::fmt::Display) -> Report {
     let fix = "read the log of the member, and try again";
     Kind::UNREACHABLE.report("the member has stopped sending the snapshot", fix).because(why)

@@ -1,9 +1,9 @@
 //! Recognises the format of a file by its first bytes. File names are not trusted: downloads and
-//! pipes have none that means anything.
+//! pipes have no meaningful names.
 
 use super::tar_entry::is_header;
 
-/// The number of bytes that [`Form::of`] needs: one header of tar.
+/// The number of bytes that [`Form::of`] needs: one tar header.
 pub(super) const HEAD_BYTES: usize = 512;
 
 /// The magic number in the first page of a bbolt file, and the offsets of fields in that page.
@@ -11,18 +11,18 @@ const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
 const BOLT_MAGIC_AT: usize = 16;
 const BOLT_PAGE_BYTES_AT: usize = 24;
 const BOLT_PAGES_AT: usize = 56;
-/// The offset of `ustar` in a header of tar.
+/// The offset of the magic string `ustar` in a tar header.
 const TAR_MAGIC_AT: usize = 257;
 
-/// The format of a file.
+/// The format of a file that may hold a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// A bbolt database, and the size that its first page declares.
+    /// A bbolt database. The field is the size, in bytes, that its first page declares.
     Database(u64),
     Gzip,
     Tar,
     Zip,
-    /// A known format that is not read here.
+    /// A recognised format that kat cannot unpack.
     Foreign(Foreign),
     Unknown,
 }
@@ -30,15 +30,15 @@ pub(super) enum Form {
 /// A format that the operator has to convert first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Foreign {
-    /// Completes "FILE is …".
+    /// The format's description, which completes the sentence "FILE is …".
     pub(super) description: &'static str,
-    /// A command that writes the content of a file to standard output, if there is one.
+    /// A shell command that decodes such a file to standard output, if there is one.
     pub(super) decoder: Option<&'static str>,
 }
 
 const UTF_16: &str = "UTF-16 text, as the > of Windows PowerShell writes it";
 
-/// The first bytes, the description and the decoder of each foreign format.
+/// The magic bytes, the description and the decoder command of each format that kat cannot unpack.
 const FOREIGN: &[(&[u8], &str, Option<&str>)] = &[
     (b"\x28\xb5\x2f\xfd", "compressed with zstd", Some("zstd -dc")),
     (b"\x50\x2a\x4d\x18", "compressed with zstd (pzstd)", Some("zstd -dc")),
@@ -88,7 +88,8 @@ impl Form {
         if head.starts_with(b"PK\x03\x04") || head.starts_with(b"PK\x05\x06") {
             return Form::Zip;
         }
-        // Before the table: a tar archive begins with a file name, which may be any text.
+        // Check this before `FOREIGN`: a tar archive begins with a file name, which may be any
+        // text.
         if field(head, TAR_MAGIC_AT) == Some(*b"ustar") || is_header(head) {
             return Form::Tar;
         }

@@ -25,7 +25,7 @@ pub(crate) struct Input {
     pub(crate) file: File,
     /// The modification time of the named file. Copying sets it, so it does not date the snapshot.
     pub(crate) modified: Option<Timestamp>,
-    /// The names that the snapshot has, from the inside out.
+    /// The snapshot's file names, beginning with its name in the innermost archive.
     names: Vec<PathBuf>,
 }
 
@@ -69,13 +69,13 @@ impl Input {
         Ok(Input { file, modified, names })
     }
 
-    /// A snapshot without a name.
+    /// Wraps an open snapshot file that has no name.
     pub(crate) fn of(file: File) -> Input {
         Input { file, modified: None, names: Vec::new() }
     }
 
-    /// Returns the node and the time in the name of a backup, unless that name belongs to a backup
-    /// of another revision.
+    /// Parses the node and the time from the snapshot's file name. Returns `None` unless one of its
+    /// names is that of a backup at `revision`.
     pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {
         let mut named = self.names.iter().filter_map(|name| parse_copy(name));
         named.find(|backup| backup.revision == revision)
@@ -142,7 +142,7 @@ fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
     }
 }
 
-/// Reports a file that may be intact, in a form that cannot be read here.
+/// Returns the error for a file that may be intact, but has a format that kat cannot read.
 fn other_form(what: String, fix: impl Into<String>) -> Report {
     Kind::SNAPSHOT_FORM.report(what, fix)
 }

@@ -1,8 +1,8 @@
-//! The keys of a snapshot that a restore looks at: all of them to count them, and those of kat.
+//! Collects what a restore needs from a snapshot's keys: their number, and kat's own keys.
 //!
-//! The restored store keeps the UID, the name and the configuration of the cluster as they are
-//! now. Keys of kat that have a lease do not survive a restore: they say which node leads, or what
-//! a machine has to do, and were right only when the snapshot was made.
+//! The restored store keeps the cluster's current UID, name and configuration. Leased keys under
+//! `/kat/` do not survive a restore: they say which node leads, or what a machine has to do, and
+//! were right only when the snapshot was made.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,21 +11,21 @@ use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, with_uid};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
 
-/// The beginning of all keys of kat.
+/// The prefix of all keys that kat itself uses.
 const PREFIX: &[u8] = b"/kat/";
 
-/// The keys that live at the end of a snapshot.
+/// The keys that exist at the last revision of a snapshot.
 #[derive(Default)]
 pub(crate) struct Keys {
-    /// A number for each key, which takes less memory than the key.
+    /// A hash of each existing key, which takes less memory than the key.
     alive: HashSet<u64>,
     hasher: RandomState,
-    /// The keys of the cluster, and those that have a lease.
+    /// The cluster's UID, name and configuration keys, and the leased keys under `/kat/`.
     kat: BTreeMap<Vec<u8>, KeyValue>,
 }
 
 impl Keys {
-    /// Takes a change. Changes come in the order of their revisions.
+    /// Applies one key version of the snapshot. Versions must arrive in revision order.
     pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
         let key = self.hasher.hash_one(row.key);
         if row.version == 0 {
@@ -57,13 +57,14 @@ impl Keys {
         self.alive.len() as u64
     }
 
-    /// The value of one of the keys of the cluster.
+    /// Returns the snapshot's value of the cluster's UID, name or configuration key.
     pub(crate) fn text(&self, key: &str) -> Option<String> {
         let kv = self.kat.get(key.as_bytes())?;
         Some(String::from_utf8_lossy(&kv.value).into_owned())
     }
 
-    /// The changes with which the restored store begins, so that it belongs to this cluster.
+    /// Returns the changes with which the restored store begins: they delete kat's leased keys, and
+    /// write the UID, name and configuration of `cluster`.
     pub(crate) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
         let config = with_uid(&cluster.stored.cluster_json, &cluster.uid);
         let wanted = [

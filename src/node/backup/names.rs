@@ -1,8 +1,8 @@
 //! The names of backups: `home_7f3c2a1b_node-a_20261222T214700Z_r88102.db`.
 //!
-//! The parts are the cluster, the beginning of its UID, the node, the time and the revision. So
-//! several nodes can share a directory, and the files of an older cluster of the same name belong
-//! to that cluster. Names are compared, and files are not opened here.
+//! The parts are the cluster name, the beginning of its UID, the node, the time and the revision.
+//! So several nodes can share a directory, and the files of an older cluster with the same name
+//! stay distinct. This module only parses names, and opens no files.
 
 use std::fs;
 use std::io;
@@ -14,16 +14,16 @@ use jiff::tz::TimeZone;
 
 use crate::data_dir::state_file::Record;
 
-/// The ending of a backup.
+/// The file name extension of a backup.
 const ENDING: &str = ".db";
-/// The ending of a file that is being written.
+/// The file name extension of a backup that is still being written.
 const PARTIAL: &str = ".part";
-/// The form of the time.
+/// The `strftime` format of the UTC time in a backup's name.
 const TIME: &str = "%Y%m%dT%H%M%SZ";
-/// How much of the UID is in the name.
+/// The number of characters of the cluster UID in a backup's name.
 const UID_LENGTH: usize = 8;
 
-/// The node whose store a backup holds.
+/// The cluster and node whose store a backup holds, as its file name gives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) cluster: String,
@@ -31,7 +31,7 @@ pub(crate) struct Owner {
     pub(crate) node: String,
 }
 
-/// A file with the name of a backup.
+/// A backup file, with the owner, time and revision parsed from its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backup {
     pub(crate) path: PathBuf,
@@ -41,7 +41,7 @@ pub(crate) struct Backup {
 }
 
 impl Owner {
-    /// The node of a record.
+    /// Returns the backup owner for the node of a `kat-state.json`.
     pub(crate) fn of(record: &Record) -> Owner {
         let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_LENGTH);
         Owner {
@@ -56,12 +56,12 @@ impl Owner {
         format!("{cluster}_{uid}_{node}_")
     }
 
-    /// The name of a backup that was begun at this time.
+    /// Returns the file name for a backup of `revision` that began at `time`.
     pub(crate) fn file(&self, time: Timestamp, revision: i64) -> String {
         format!("{}{}_r{revision}{ENDING}", self.prefix(), time.strftime(TIME))
     }
 
-    /// The name under which it is written.
+    /// Returns the temporary file name under which a backup is written.
     pub(crate) fn partial_file(&self, time: Timestamp) -> String {
         format!("{}{}{PARTIAL}", self.prefix(), time.strftime(TIME))
     }
@@ -85,8 +85,8 @@ impl Owner {
     }
 }
 
-/// All files of a directory with the name of a backup, the newest first. Those from the future come
-/// last: the clock was wrong when they were made, and nothing tells how old they are.
+/// Returns all backups in a directory, the newest first. Backups dated in the future come last: the
+/// clock was wrong when they were made, so their age is unknown.
 pub(crate) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
     let names = names(directory)?;
     let mut found: Vec<_> = names.iter().filter_map(|name| parse(directory, name)).collect();
@@ -95,7 +95,7 @@ pub(crate) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
     Ok(found)
 }
 
-/// The names in a directory; none if it does not exist.
+/// Returns the file names in a directory; an empty list if the directory does not exist.
 fn names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

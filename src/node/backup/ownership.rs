@@ -1,4 +1,4 @@
-//! Gives new files to the user who runs the node.
+//! Changes the owner of new files to the user who runs the node.
 //!
 //! An operator often runs commands as root, while the node has a user of its own, which could
 //! neither read a backup nor open a store that belongs to root.
@@ -28,13 +28,14 @@ impl User {
         Ok(User { uid: found.uid(), gid: found.gid() })
     }
 
-    /// Tells whether this process is root, and this user is not.
+    /// Returns whether this process runs as root, and this user is not root.
     pub(crate) fn is_served_by_root(self) -> bool {
         geteuid().is_root() && self.uid != 0
     }
 
-    /// Gives root's files at and below a path to this user. Other users have nothing to give.
-    /// Links are not followed, and files with further hard links stay as they are.
+    /// Changes the owner of root's files at and below `path` to this user; does nothing unless the
+    /// process is root. Symbolic links are not followed, and files with several hard links are
+    /// skipped.
     pub(crate) fn give(self, path: &Path) -> io::Result<()> {
         if !geteuid().is_root() {
             return Ok(());
@@ -61,10 +62,11 @@ impl User {
     }
 }
 
-/// Gives the store, the record and the lock in a data directory to the owner of that directory.
+/// Changes the owner of the store, `kat-state.json` and the lock file to the data directory's
+/// owner.
 pub(crate) fn give_back(data_dir: &Path) -> Result<(), Report> {
     let user = User::of(data_dir).map_err(|why| disk("read", data_dir, &why))?;
-    // The `.` leads through a link.
+    // The trailing `.` follows `member` if it is a symbolic link.
     let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
     let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());
     paths.try_for_each(|path| user.give(&path).map_err(|why| disk("hand over", &path, &why)))

@@ -1,7 +1,7 @@
-//! [`Partial`]: a file that gets its name when it is complete.
+//! [`Partial`]: a file that is renamed to its final name when it is complete.
 //!
-//! Until then it has another name, and is locked. After a crash the lock is free, which tells
-//! such a file from one that a process is still writing.
+//! Until then it has a temporary name, and is locked. After a crash the lock is free, which
+//! distinguishes an abandoned file from one that a process is still writing.
 
 use std::fs::File;
 use std::io;
@@ -19,21 +19,22 @@ use kat_core::engine::pinned;
 use kat_core::engine::synced::sync_directory;
 use kat_server::errors::{Kind, Report};
 
-/// Without locks, a file that was not written for this long counts as left by a crash.
+/// On a file system without locks, a partial file that is unmodified for this long counts as
+/// abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// How often, and after which pause, a backup tries another name.
+/// How many times a backup tries to get an unused file name, waiting `NAME_PAUSE` in between.
 const NAME_ATTEMPTS_MAX: usize = 50;
 const NAME_PAUSE: Duration = Duration::from_millis(200);
 
-/// A file that is being written; it is removed with the value.
+/// A file that is being written under a temporary name. Dropping it before `publish` deletes it.
 pub struct Partial {
     file: File,
     path: PathBuf,
 }
 
 impl Partial {
-    /// Creates a file with mode 0600. It takes the place of one that was left by a crash.
+    /// Creates and locks a file with mode 0600, replacing a partial file that a crash has left.
     pub fn create(path: PathBuf) -> io::Result<Partial> {
         remove_abandoned(&path)?;
         let file = pinned::open(&path, |it| it.read(true).create_new(true).mode(0o600))?;
@@ -45,7 +46,7 @@ impl Partial {
     }
 
     /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
-    /// so this blocks until the next one if the node or a command has used the present one.
+    /// so this blocks until the next second if the node or a command has used the current one.
     pub(crate) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
         for _ in 0..NAME_ATTEMPTS_MAX {
             let time = Timestamp::now();
@@ -73,7 +74,7 @@ impl Partial {
         &self.path
     }
 
-    /// Gives the file its name, which no other file may have. It was synced before.
+    /// Renames the file to `path`, which must not exist. The caller must have synced the file.
     pub fn publish(self, path: &Path) -> io::Result<()> {
         rename_new(&self.path, path)?;
         sync_parent(path)
@@ -105,7 +106,8 @@ pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Tells whether a file system lacks an operation, as network shares and FUSE mounts often do.
+/// Returns whether an error means that the file system lacks an operation, as network shares and
+/// FUSE mounts often do.
 fn is_unsupported(why: Errno) -> bool {
     matches!(why, Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::NOLCK | Errno::PERM)
 }
@@ -119,7 +121,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
         &*pinned::resolve(to)?,
         RenameFlags::NOREPLACE,
     ) {
-        // Some file systems cannot do both at once.
+        // Some file systems cannot check and rename atomically.
         Err(why) if is_unsupported(why) => match to.try_exists()? {
             true => Err(io::ErrorKind::AlreadyExists.into()),
             false => pinned::rename(from, to),
@@ -128,7 +130,8 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a new name durable, if the file system can sync a directory and this user can open it.
+/// Syncs the parent directory of `path`, if the file system supports that and this user can open
+/// it.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     match sync_directory(parent.unwrap_or(Path::new("."))) {

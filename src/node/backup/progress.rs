@@ -1,4 +1,4 @@
-//! [`Progress`]: how far a long command is, for the operator, and the request to stop it.
+//! [`Progress`]: the progress of a long-running command, and its cancellation.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,10 +11,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use kat_server::errors::{Kind, Report};
 
-/// The progress of a command; clones share it.
+/// The progress and the cancellation token of a long-running command. Clones share both.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// What the command does now.
+    /// The name of the current step, such as `Saving`.
     step: Arc<Mutex<&'static str>>,
     done: Arc<AtomicU64>,
     total: Arc<AtomicU64>,
@@ -22,7 +22,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// What the command does now, such as `Saving`, with the bytes that are done and all bytes;
+    /// Returns the current step's name, such as `Saving`, its completed bytes and its total bytes;
     /// `None` before the first step.
     pub fn now(&self) -> Option<(&'static str, u64, u64)> {
         let step = Some(*self.step.lock()).filter(|step| !step.is_empty())?;
@@ -30,12 +30,12 @@ impl Progress {
         Some((step, self.done.load(Ordering::Relaxed).min(total), total))
     }
 
-    /// Asks the command to stop. It undoes what it has begun.
+    /// Cancels the command, which then undoes what it has begun.
     pub fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Begins a step of so many bytes.
+    /// Begins a step that will process `total` bytes.
     #[doc(hidden)]
     pub fn begin(&self, step: &'static str, total: u64) {
         let mut current = self.step.lock();
@@ -44,14 +44,15 @@ impl Progress {
         *current = step;
     }
 
-    /// Begins a step whose work sets the total and the bytes that are done, and obeys the stop.
+    /// Begins a step whose worker reports its own progress. Returns the counters for the total and
+    /// the completed bytes, and the token that cancels the worker.
     #[doc(hidden)]
     pub fn share(&self, step: &'static str) -> ([&Arc<AtomicU64>; 2], CancellationToken) {
         self.begin(step, 0);
         ([&self.total, &self.done], self.stop.clone())
     }
 
-    /// Counts bytes. Fails if the command has to stop.
+    /// Adds `bytes` to the completed bytes. Fails if the command was cancelled.
     #[doc(hidden)]
     pub fn advance(&self, bytes: usize) -> io::Result<()> {
         self.done.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -59,29 +60,29 @@ impl Progress {
         if self.has_stopped() { Err(io::Error::other("it was interrupted")) } else { Ok(()) }
     }
 
-    /// Tells whether the command has to stop.
+    /// Returns whether the command was cancelled.
     pub(crate) fn has_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Returns when the command has to stop.
+    /// Waits until the command is cancelled.
     #[doc(hidden)]
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 
-    /// Stops the command when the value is dropped.
+    /// Returns a guard that cancels the command when it is dropped.
     pub(crate) fn drop_guard(&self) -> DropGuard {
         self.stop.clone().drop_guard()
     }
 
-    /// Returns this report, or that the command was interrupted if that is the reason.
+    /// Returns the error for an interruption if the command was cancelled, and otherwise `report`.
     pub(crate) fn or_interrupted(&self, report: Report) -> Report {
         if self.has_stopped() { interrupted() } else { report }
     }
 
-    /// Reads a file from its beginning, and counts what is read. Several readers of a file do not
-    /// disturb each other.
+    /// Returns a reader of `file` from its beginning that counts the bytes as progress. Each reader
+    /// has its own offset.
     pub(crate) fn reader<'a>(&self, file: &'a File) -> Counted<'a> {
         Counted { file, position: 0, progress: self.clone() }
     }
@@ -91,7 +92,7 @@ pub(crate) fn interrupted() -> Report {
     Kind::INTERRUPTED.report("interrupted: nothing was changed", "run the same command again")
 }
 
-/// A file that counts what is read of it.
+/// A file reader with its own offset, which counts the bytes read as progress.
 pub(crate) struct Counted<'a> {
     file: &'a File,
     position: u64,

@@ -19,8 +19,9 @@ use crate::space::are_on_one_disk;
 use kat_core::engine::pinned;
 use kat_server::config::Spec;
 
-/// Deletes backups on the disk of the store, if that makes `missing` zero. Returns whether it is.
-/// This blocks: it reads a backup, on a disk that may not answer.
+/// Deletes backups on the store's disk if that frees the bytes that `missing` returns. Returns
+/// whether enough space is free afterwards. This blocks: it reads a backup, on a disk that may
+/// hang.
 pub(crate) fn reclaim(
     paths: &Paths,
     spec: &Spec,
@@ -42,7 +43,7 @@ pub(crate) fn reclaimable(paths: &Paths) -> u64 {
     backups.iter().skip(1).map(bytes).sum()
 }
 
-/// The backups of this node, the newest first; none if they are on another disk than the store.
+/// Returns this node's backups, the newest first, if they are on the same disk as the store.
 fn beside_the_store(paths: &Paths) -> io::Result<Vec<Backup>> {
     let directory = directory::own(paths);
     match inspect(&paths.data_dir) {
@@ -57,11 +58,11 @@ fn bytes(backup: &Backup) -> u64 {
     fs::metadata(&backup.path).map_or(0, |metadata| metadata.len())
 }
 
-/// Deletes backups if bytes are missing, and returns whether none are missing then.
+/// Deletes backups to free the bytes that `missing` returns. Returns whether enough space is free.
 ///
-/// Where snapshots of the file system or hard links keep the files, that frees nothing. Then no
-/// more are deleted until there is enough space: each attempt would delete some, and all history
-/// would be lost for nothing.
+/// If file system snapshots or hard links keep the files, deleting frees nothing. `is_space_held`
+/// is then set, and stops further deletions until there is enough space. Otherwise each attempt
+/// would delete more backups for nothing.
 pub(crate) fn make_space(
     backups: &[Backup],
     retention: Retention,
@@ -86,9 +87,9 @@ pub(crate) fn make_space(
     Ok(!*is_space_held)
 }
 
-/// The backups to delete for so many bytes; `None` if all would not do. Those that retention would
-/// keep go as well, because the node cannot go on without space. Only the newest one
-/// that is intact stays in any case.
+/// Selects the backups to delete to free `missing` bytes; `None` if deleting cannot free enough. It
+/// also selects backups that retention would keep, because the node cannot run without space. Only
+/// the newest intact backup always stays.
 fn expendable(
     backups: &[Backup],
     retention: Retention,
@@ -96,7 +97,7 @@ fn expendable(
     mut is_intact: impl FnMut(&Backup) -> bool,
 ) -> Option<Vec<&Path>> {
     let sizes: Vec<u64> = backups.iter().map(bytes).collect();
-    // One stays. To find out which, files are read as a whole.
+    // One backup always stays. Check the sizes first, because choosing it reads whole files.
     if sizes.iter().sum::<u64>() - sizes.iter().min()? < missing {
         return None;
     }

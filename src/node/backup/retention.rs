@@ -1,7 +1,7 @@
-//! Which backups of a node are kept: the newest ones, and one for each of some days and weeks.
+//! Selects the backups to keep: the newest ones, and the last one of each recent day and week.
 //!
-//! Only days and weeks that have a backup count, so that a store that does not change, and has no
-//! new backups, keeps its old ones.
+//! Only days and weeks that have a backup count, so an unchanging store, which gets no new backups,
+//! keeps its old ones.
 
 use jiff::Timestamp;
 
@@ -12,11 +12,11 @@ const SECONDS_A_DAY: i64 = 86_400;
 /// How many backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Retention {
-    /// The newest ones; at least one.
+    /// The number of newest backups to keep. At least one is always kept.
     pub(super) keep: usize,
-    /// Days of which the last backup is kept.
+    /// The number of days whose last backup is kept.
     pub(super) daily: usize,
-    /// Weeks of which the last backup is kept.
+    /// The number of weeks whose last backup is kept.
     pub(super) weekly: usize,
 }
 
@@ -31,7 +31,8 @@ impl Retention {
         }
     }
 
-    /// Tells for each backup whether it is kept. Their times come newest first.
+    /// Returns for each backup whether it is kept. `times` has the backups' times, the newest
+    /// first.
     pub(super) fn kept(self, times: &[Timestamp]) -> Vec<bool> {
         let days: Vec<_> =
             times.iter().map(|time| time.as_second().div_euclid(SECONDS_A_DAY)).collect();
@@ -42,8 +43,8 @@ impl Retention {
         (0..times.len()).map(kept).collect()
     }
 
-    /// The order in which backups are deleted while their disk is full: the oldest first, and one
-    /// of each day and week after all others. Their times come newest first.
+    /// Returns the indexes into `times`, which is sorted newest first, in the order of deletion on
+    /// a full disk: the oldest first, and the daily and weekly backups after all others.
     pub(super) fn expendable(self, times: &[Timestamp]) -> Vec<usize> {
         let is_kept_longer = Retention { keep: 1, ..self }.kept(times);
         let mut order: Vec<_> = (0..times.len()).rev().collect();
@@ -52,7 +53,8 @@ impl Retention {
     }
 }
 
-/// Tells for each backup whether it is the last one of its period, for so many periods.
+/// Returns for each backup whether it is the last of its day or week, for the newest `count`
+/// periods.
 fn last_of(periods: &[i64], count: usize) -> Vec<bool> {
     let mut found = 0;
     let is_last = |at: usize| at == 0 || periods[at - 1] != periods[at];
@@ -67,7 +69,8 @@ fn last_of(periods: &[i64], count: usize) -> Vec<bool> {
 mod tests {
     use super::*;
 
-    /// The hours, counted back from a Sunday at 23:00, of backups that are kept of hourly ones.
+    /// Applies a retention to hourly backups that end on a Sunday at 23:00. Returns the ages of the
+    /// kept backups, in hours.
     fn kept(hours: i64, keep: usize, daily: usize, weekly: usize) -> Vec<usize> {
         // 2026-12-27 23:00 UTC.
         let begin = 1_798_412_400;

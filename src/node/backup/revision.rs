@@ -1,8 +1,8 @@
 //! Finds the highest revision that clients may have seen before a restore.
 //!
 //! The restored store must begin above it. Otherwise a watcher that resumes waits for a revision
-//! in the future, and misses all changes up to there without an error. The snapshot alone does not
-//! tell: an earlier restore has raised the revision far above that of every older backup.
+//! in the future, and misses all changes up to there without an error. The snapshot's revision is
+//! not enough: an earlier restore has raised the revision far above that of every older backup.
 
 use std::path::Path;
 use std::thread;
@@ -17,12 +17,12 @@ use crate::options::replica_options;
 use kat_server::config::Config;
 use kat_server::member::{Lock, StoppedMember};
 
-/// How far the revision is raised: more than a busy cluster writes between a backup and its
-/// restore. The documentation of etcd recommends the same number.
+/// How far a restore raises the revision: more than a busy cluster writes between a backup and its
+/// restore. etcd's documentation recommends the same number.
 pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
-/// The highest revision that a restore starts from, and the most that it adds. The store needs
-/// room above their sum.
+/// The maximum revision that a restore starts from, and the maximum amount that it adds. The store
+/// needs room for new revisions above their sum.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 8;
 
 /// Returns the revision of the store in a data directory, unless it cannot be read: a damaged
@@ -35,7 +35,8 @@ pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
     Some(member.reader.revision())
 }
 
-/// Asks the node, for a dry run. The caller may be inside a runtime, so another thread asks.
+/// Gets the revision from the running node, for a dry run. It uses another thread, because the
+/// caller may be inside a Tokio runtime.
 fn of_running_node(data_dir: &Path) -> Option<i64> {
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;

@@ -1,7 +1,7 @@
 //! The admin socket route that streams a snapshot to `kat-agent snapshot save`.
 //!
-//! A thread writes the database into a short queue, and waits there for the command. Nothing is
-//! written to disk, and writes to the store go on. The command adds the hash.
+//! A thread writes the database into a bounded channel, and blocks while the command is slow.
+//! Nothing is written to disk, and writes to the store continue. The command appends the hash.
 
 use std::io::{self, BufWriter, Write as _};
 
@@ -19,19 +19,19 @@ use crate::admin::Refusal;
 use crate::context::node::NodeContext;
 use kat_server::errors::Kind;
 
-/// The path of the route.
+/// The admin socket route that streams a snapshot.
 pub(crate) const PATH: &str = "/snapshot";
-/// The route with the revision of the store.
+/// The admin socket route that returns the store's revision.
 pub(crate) const REVISION_PATH: &str = "/snapshot/revision";
-/// The header with the size of the database.
+/// The response header with the snapshot's size in bytes, without the hash.
 pub(crate) const SIZE: &str = "kat-snapshot-bytes";
 
-/// Bytes of a piece.
+/// The size of one chunk of a streamed snapshot, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
-/// Pieces that wait for the command; then the thread waits.
+/// The maximum number of chunks that are queued for the command before the writing thread blocks.
 const PIECES_MAX: usize = 8;
 
-/// The routes of this module.
+/// Returns the admin socket routes for snapshots.
 pub(crate) fn routes() -> Router<NodeContext> {
     let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
     Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))
@@ -41,7 +41,7 @@ async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal>
     let (out, pieces) = mpsc::channel(PIECES_MAX);
     let (size, begun) = oneshot::channel();
     let reader = local.replica.reader().clone();
-    // The thread ends with the queue; there is no result to wait for.
+    // The thread ends when the channel closes; there is no result to wait for.
     drop(in_background("kat-snapshot", move || {
         let send = |bytes: &[u8]| {
             let sent = out.blocking_send(Ok(Bytes::copy_from_slice(bytes)));

@@ -1,16 +1,16 @@
-//! Saves the store of a voter from time to time, and deletes old backups.
+//! Backs up a voter's store periodically, and deletes old backups.
 //!
-//! - The pause before the first backup follows from the age of the newest one, so that restarts
-//!   do not postpone backups.
-//! - A restored store is saved at once. The name of that backup tells a later restore how high the
+//! - The delay before the first backup depends on the age of the newest backup, so that restarts do
+//!   not postpone backups.
+//! - A restored store is saved at once. The name of that backup shows a later restore how high the
 //!   revision was, even if the store is lost.
 //! - A store that has not changed since its newest backup gets no new one.
 //! - A failure is logged when it begins and when its reason changes, and tried again soon.
 //! - On a full disk old backups are deleted for a new one.
 //! - A backup keeps deleted rows on the store's disk. If that is nearly full, it is postponed once.
 //!
-//! The disk of backups may be a remote one that does not answer. Only threads that are made for it
-//! wait for it: the status and the metrics have what was found last.
+//! The backup disk may be a remote one that hangs. Only dedicated threads access it: the status and
+//! the metrics show the last result.
 
 use std::fs;
 use std::io;
@@ -40,22 +40,23 @@ use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
 use kat_server::process::Due;
 
-/// The pause before another attempt after a failure. No interval is shorter.
+/// The delay before a failed backup is retried. No configured backup interval is shorter.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-/// The revision of a store without keys, and how often a new node looks whether it has some.
+/// The revision of a store that has never had a key. The first backup waits for a higher revision.
 const EMPTY_REVISION: i64 = 1;
 const LOOK_FOR_KEYS_EVERY: Duration = Duration::from_secs(1);
-/// How often the node looks for its newest backup: a command may have saved one.
+/// How often the node rescans for its newest backup, because a command may have saved one.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// The part of a file system that backups leave free, if the store or the system is on it.
+/// Backups leave 1/`RESERVED_PART` of a file system free if the store or the root directory is on
+/// it.
 const RESERVED_PART: u64 = 10;
-/// The most that they leave.
+/// The upper limit, in bytes, of the free space that backups leave on a file system.
 const RESERVED_BYTES_MAX: u64 = 1 << 30;
 
-/// What earlier attempts of this process have found.
+/// The state that the backup scheduler carries from one attempt to the next.
 #[derive(Clone, Default)]
 struct Earlier {
-    /// The backup that was read back last.
+    /// The backup that was verified last.
     checked: Option<Checked>,
     /// Whether old backups were deleted and there is still too little space.
     is_space_held: bool,
@@ -65,11 +66,11 @@ struct Earlier {
     has_postponed: bool,
     /// The failure that was logged last, unless a backup has succeeded since.
     failure: Option<String>,
-    /// The directory `backupPath`.
+    /// Identifies the backup directory in use, to detect that another one has taken its path.
     bookmark: Bookmark,
 }
 
-/// Saves the store of this node as often as the configuration says. It never returns.
+/// Backs up this node's store at the configured interval. Never returns.
 pub(crate) async fn run(local: NodeContext) {
     if let Err(why) = directory::record(&local.paths, &local.paths.data_dir.join(MEMBER)) {
         tracing::debug!(%why, "cannot record the directory of backups");
@@ -77,7 +78,7 @@ pub(crate) async fn run(local: NodeContext) {
     add_gauges(&local);
     let mut earlier = Earlier::default();
     look(&local, earlier.bookmark.clone()).await;
-    // Without a quorum this ends, too, and the store can be saved all the same.
+    // This also returns without a quorum, and the store can still be saved.
     local.replica.ready().await.ok();
     // A new cluster begins without keys, and an empty file is no backup.
     while local.replica.reader().revision() <= EMPTY_REVISION {
@@ -103,7 +104,7 @@ pub(crate) async fn run(local: NodeContext) {
     }
 }
 
-/// Makes a backup if the store has changed. Returns whether there is one of the present store.
+/// Makes a backup if the store has changed. Returns whether the current store is now backed up.
 async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
     if local.peers.is_receiving_snapshot() {
         // The store is about to be replaced, and the new one needs the space.
@@ -119,7 +120,7 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
     };
     let done = in_background("kat-backup", work).await.unwrap_or_else(|_| Err(no_thread()));
     let outcome = done.and_then(|(outcome, found)| {
-        // An attempt that fails has found something, too.
+        // Keep the updated state even if the attempt has failed.
         *earlier = found;
         outcome
     });
@@ -179,8 +180,8 @@ async fn look(local: &NodeContext, bookmark: Bookmark) {
     });
 }
 
-/// Checks that the directory of backups is mounted, and is the one that this node has used. Returns
-/// its pin if it exists.
+/// Checks that the backup directory is mounted, and is the directory that this node has used
+/// before. Returns its pin; `None` if the directory does not exist.
 fn enter(
     bookmark: &Bookmark,
     paths: &Paths,
@@ -195,7 +196,7 @@ fn enter(
     })
 }
 
-/// Marks the directory of backups as this node's, if it is `backupPath`.
+/// Claims the backup directory for this node, if it is the configured `backupPath`.
 fn claim(paths: &Paths, directory: &Path, owner: &Owner) {
     if directory == paths.backup_path
         && let Err(why) = directory::claim(paths, owner)
@@ -205,8 +206,8 @@ fn claim(paths: &Paths, directory: &Path, owner: &Owner) {
     }
 }
 
-/// Tells Prometheus when the store was last backed up. For a node without any backup that is the
-/// time of its start, so that the first one can be late, too.
+/// Adds the Prometheus gauges for the last backup's time and the interval. A node without a backup
+/// reports its start time, so that an overdue first backup shows too.
 fn add_gauges(local: &NodeContext) {
     let interval = 60 * i64::from(local.config.spec.backup_interval_minutes);
     let NodeContext { replica, memory, api, .. } = local.clone();
@@ -226,7 +227,7 @@ fn add_gauges(local: &NodeContext) {
     });
 }
 
-/// Logs a failure, unless it was logged before.
+/// Logs a backup failure, unless it is the same as the `last` one logged.
 fn log_failure(report: &Report, last: &mut Option<String>) {
     let Report { what, why, fix, .. } = report;
     let why = why.clone().unwrap_or_default();
@@ -243,30 +244,31 @@ fn no_thread() -> Report {
     Kind::IO.report("cannot start a thread", fix)
 }
 
-/// The pause before the first backup of a process.
+/// Returns the delay before the first backup of a process: `interval` minus the newest backup's
+/// age.
 fn first_pause(newest: Option<Timestamp>, now: Timestamp, interval: Duration) -> Duration {
     // A backup from the future was made with a wrong clock: it counts as new.
     let age = |newest| Duration::try_from(now.duration_since(newest)).unwrap_or_default();
     interval.saturating_sub(newest.map_or(interval, age))
 }
 
-/// A backup that was read back.
+/// A backup file that was read back and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Checked {
     path: PathBuf,
     bytes: u64,
     revision: i64,
-    /// Counts the changes of users and roles, which do not raise the revision.
+    /// The auth revision, which counts changes to users and roles. They do not raise `revision`.
     auth_revision: u64,
 }
 
-/// What an attempt came to.
+/// The result of a backup attempt that did not fail.
 enum Outcome {
     Saved(Checked),
     Unchanged(Checked),
     /// A learner has no backups: its store may be far behind.
     NoVoter,
-    /// The store needs the space of the deleted rows that the backup would keep.
+    /// The backup was postponed: it would keep deleted rows whose space the store needs.
     Postponed,
 }
 
@@ -292,7 +294,8 @@ impl Attempt {
         })
     }
 
-    /// Turns to another directory if `backupPath` belongs to the node that this one is a copy of.
+    /// Switches to a separate backup directory if `backupPath` belongs to the node of which this
+    /// node is a copy.
     fn in_own_directory(self, earlier: &mut Earlier) -> Attempt {
         let directory = directory::own(&self.paths);
         let gives_way = directory != self.directory;
@@ -355,8 +358,9 @@ impl Attempt {
         })
     }
 
-    /// Returns what a backup holds, unless it is damaged. The last one is not read again. Others
-    /// were made before this process started, and may have been damaged since.
+    /// Verifies a backup, and returns its size and revisions; `None` if it is damaged. The backup
+    /// in `last` is not read again. Others may predate this process, and may have been damaged
+    /// since.
     fn read_back(&self, backup: &Backup, last: &mut Option<Checked>) -> Option<Checked> {
         if last.as_ref().is_none_or(|last| last.path != backup.path) {
             let file = fs::File::open(&backup.path).ok()?;
@@ -371,7 +375,7 @@ impl Attempt {
 
     /// How many bytes have to be freed for a backup that leaves the store enough space.
     fn missing_space(&self) -> u64 {
-        // A file system that does not report its space gets the chance to take the file.
+        // If the file system does not report its free space, try to write the file anyway.
         let Ok((size, free)) = measure(&self.directory) else { return 0 };
         let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
         let reserved = match self.is_beside_the_store() || is_on_root {
@@ -385,7 +389,7 @@ impl Attempt {
         are_on_one_disk(&self.directory, &self.paths.data_dir)
     }
 
-    /// About how large a backup is.
+    /// Estimates the size of a backup, in bytes.
     fn bytes(&self) -> u64 {
         u64::try_from(self.replica.reader().sizes().in_use).unwrap_or_default()
     }
@@ -407,7 +411,7 @@ impl Attempt {
         Kind::NO_SPACE.report(what, fix).because(why + more + held)
     }
 
-    /// Writes the store into a new file, and reads it back; `None` if that is postponed.
+    /// Writes the store into a new backup file, and verifies it; `None` if the backup is postponed.
     fn save(&self, may_postpone: bool) -> Result<Option<Checked>, Report> {
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
         let (partial, time) = Partial::of_backup(&self.directory, &self.owner).map_err(failed)?;
@@ -433,8 +437,8 @@ impl Attempt {
         Ok(Some(Checked { path, bytes, revision, auth_revision }))
     }
 
-    /// Deletes backups of this node that are not to be kept. The new one stays, even if others
-    /// claim to be from the future.
+    /// Deletes this node's backups that retention does not keep. The `new` backup stays, even if
+    /// other backups are dated in the future.
     fn delete_old(&self, new: &Path) -> io::Result<()> {
         let backups = self.owner.backups(&self.directory, Timestamp::now())?;
         let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();

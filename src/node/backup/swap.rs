@@ -1,10 +1,9 @@
-//! Puts a new directory in the place of the old one, which `destination.rs` has chosen.
+//! Replaces the directory that `destination.rs` has chosen with a newly restored one.
 //!
-//! The kernel exchanges the two names in one step, so that there is always a whole directory under
-//! the name of the data directory. On a file system that cannot do that there are two steps; after
-//! a crash between them, the next restore does the second one. It knows the new directory by a
-//! name that only a complete one gets, and never looks at old directories: one of them may be
-//! years old.
+//! The kernel exchanges the two names atomically, so that the data directory's path always has a
+//! complete directory. A file system that cannot do that needs two renames; after a crash between
+//! them, the next restore does the second one. It recognises the new directory by a name that only
+//! a complete directory gets, and never uses old directories, which may be years old.
 
 use std::fs;
 use std::io;
@@ -18,22 +17,24 @@ use super::partial::sync_parent;
 use kat_proto::paths::{unless_missing, with_suffix};
 use kat_server::member::MEMBER;
 
-/// The ending of a directory that is being written.
+/// The name suffix of a directory that a restore is still writing.
 const RESTORING: &str = "-restoring";
-/// The ending of one that is complete, while it replaces the old one in two steps.
+/// The name suffix of a completely restored directory, while it replaces the old one in two
+/// renames.
 const REPLACING: &str = "-replacing";
-/// The ending of the directory before a restore, without the time.
+/// The name suffix of the directory that a restore has replaced. A timestamp follows.
 const OLD: &str = "-old-";
 
-/// A new data directory, beside the one whose place it will take. It is removed with the value.
+/// A directory that a restore writes beside the one that it will replace. Dropping it before
+/// `install` deletes it.
 pub(crate) struct Replacement {
     data_dir: PathBuf,
     pub(crate) path: PathBuf,
 }
 
 impl Replacement {
-    /// The directory for a new member, which does not exist yet. What an interrupted restore
-    /// has left there is removed.
+    /// Chooses the path for the new directory, without creating it. Deletes what an interrupted
+    /// restore has left there.
     pub(crate) fn of(data_dir: &Path) -> io::Result<Replacement> {
         remove_left(data_dir)?;
         Ok(Replacement { data_dir: data_dir.to_owned(), path: with_suffix(data_dir, RESTORING) })
@@ -62,7 +63,8 @@ impl Replacement {
             exchanged => exchanged.map_err(io::Error::from),
         };
         if let Err(why) = exchanged {
-            // If it is still there, it is the new one, which is removed with the value.
+            // If `old` still exists, it is the new directory: rename it back, so that `drop`
+            // deletes it.
             if !new.try_exists()? {
                 fs::rename(&old, new)?;
             }
@@ -94,18 +96,18 @@ fn remove_left(data_dir: &Path) -> io::Result<bool> {
     Ok(was_there)
 }
 
-/// The same for a node that starts: it may need the space. The node holds the lock of its
-/// directory, so that no restore of it runs.
+/// Deletes what an interrupted restore has left, when a node starts and may need the space. The
+/// node must hold its data directory's lock, so that no restore is running.
 pub(crate) fn remove_unfinished(data_dir: &Path) {
     candidates(data_dir).iter().for_each(|directory| remove_beside(directory));
 }
 
-/// Returns the patterns of the directories that restores have replaced.
+/// Returns glob patterns for the old directories that restores have replaced.
 pub(crate) fn old_directories(data_dir: &Path) -> [PathBuf; 2] {
     candidates(data_dir).map(|directory| with_suffix(&directory, &format!("{OLD}*")))
 }
 
-/// Tells whether a name in a data directory is that of an unfinished directory.
+/// Returns whether `name`, an entry of a data directory, is the directory of an unfinished restore.
 pub(crate) fn is_unfinished(name: &str) -> bool {
     name.strip_prefix(MEMBER) == Some(RESTORING)
 }
@@ -135,8 +137,8 @@ fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> 
     replaced.or_else(|why| fs::rename(&complete, new).and(Err(why)))
 }
 
-/// Completes a restore that was interrupted between the two steps. Returns whether there was one.
-/// The operator had confirmed it.
+/// Completes a restore that was interrupted between its two renames; the operator has already
+/// confirmed it. Returns whether there was such a restore.
 pub(crate) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
     for directory in candidates(data_dir) {
         let complete = with_suffix(&directory, REPLACING);

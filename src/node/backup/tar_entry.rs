@@ -9,37 +9,38 @@ use std::io::{self, Read};
 use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: usize = 512;
-/// The position of the checksum in a header.
+/// The byte range of the checksum in a tar header.
 const CHECKSUM: std::ops::Range<usize> = 148..156;
-/// The headers and the sparse map in front of one entry, which are kept in memory.
+/// The maximum size, in bytes, of one tar entry's headers and sparse map, which are kept in memory.
 const HEADER_BYTES_MAX: u64 = 8 << 20;
 
-/// An entry whose headers were read.
+/// A tar entry whose headers were read.
 #[derive(Default)]
 pub(super) struct Entry {
     pub(super) name: Vec<u8>,
-    /// The bytes up to the next header.
+    /// The number of bytes up to the next header, including padding.
     pub(super) stored_bytes: u64,
     /// The offset and the length of each part of the file that is stored. Zeros lie between them.
     parts: VecDeque<(u64, u64)>,
     file_bytes: u64,
 }
 
-/// What extension headers say about the next entry.
+/// The values that pax and GNU extension headers set for the next tar entry.
 #[derive(Default)]
 struct Extensions {
     name: Option<Vec<u8>>,
-    /// The name of a sparse file; its header has a made-up one.
+    /// The real name of a sparse file, whose tar header has a placeholder name.
     sparse_name: Option<Vec<u8>>,
     size: Option<u64>,
     sparse_size: Option<u64>,
-    /// Offsets and lengths in turn.
+    /// The sparse map: the offset and the length of each stored part, alternating.
     map: Vec<u64>,
     /// Whether the map is at the beginning of the data: version 1.0 of sparse files.
     has_map_in_data: bool,
 }
 
-/// Whether a block is a header. The oldest format and volume labels have no magic number.
+/// Returns whether a block has the checksum of a tar header. The oldest tar format and volume
+/// labels have no magic number.
 pub(super) fn is_header(block: &[u8]) -> bool {
     let sum = |value: fn(u8) -> i64| -> i64 {
         let blank = |(at, byte): (usize, &u8)| if CHECKSUM.contains(&at) { b' ' } else { *byte };
@@ -89,7 +90,7 @@ fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
     }
 }
 
-/// Reads so many bytes, and the padding after them.
+/// Reads `bytes` bytes, and skips the padding up to the next block.
 fn read_data(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
     let mut data = Vec::new();
     input.take(bytes).read_to_end(&mut data)?;
@@ -99,7 +100,7 @@ fn read_data(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
 }
 
 impl Extensions {
-    /// Takes the records of a pax header. Each is `LENGTH KEY=VALUE\n`, with any bytes as value.
+    /// Parses the records of a pax header. Each is `LENGTH KEY=VALUE\n`, with any bytes as value.
     fn add_records(&mut self, mut records: &[u8]) -> io::Result<()> {
         let malformed = || invalid("a pax header is malformed");
         while records.first().is_some_and(|byte| *byte != 0) {
@@ -176,7 +177,7 @@ impl Entry {
         if entry.holds(bytes) { Ok(entry) } else { Err(invalid("a sparse map is malformed")) }
     }
 
-    /// Whether the parts are in order, lie within the file, and have so many bytes together.
+    /// Returns whether the stored parts are in order, lie within the file, and total `bytes`.
     fn holds(&self, bytes: u64) -> bool {
         let add = |(end, sum): (u64, u64), &(offset, length): &(u64, u64)| {
             let next_end = offset.checked_add(length).filter(|_| end <= offset)?;

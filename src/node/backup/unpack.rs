@@ -20,16 +20,17 @@ use super::tar_entry::{cut_off, next_entry};
 use crate::space::measure;
 use kat_proto::units;
 
-/// Layers around a snapshot; a `.tar.gz` in a `.zip` has three.
+/// The maximum nesting depth of archives around a snapshot; a `.tar.gz` in a `.zip` has three
+/// layers.
 const DEPTH_MAX: usize = 4;
-/// Entries of all archives together.
+/// The maximum number of entries in all nested archives together.
 const ENTRIES_MAX: usize = 100_000;
-/// Bytes that are read besides the snapshot.
+/// The maximum number of archive bytes, other than the snapshot, that are read and discarded.
 const SKIPPED_BYTES_MAX: u64 = 16 << 30;
-/// A database may be twice as long as its first page declares, and this much more: the file of a
-/// member is allocated in advance.
+/// How many bytes a bbolt file may exceed twice the size that its first page declares. A member's
+/// file is preallocated.
 const SLACK_BYTES: u64 = 128 << 20;
-/// Space that the temporary file leaves on its disk, which a node may use.
+/// The free space, in bytes, that the temporary file must leave on its disk, which a node may use.
 const FREE_BYTES_MIN: u64 = 48 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
 
@@ -37,7 +38,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Unpacked {
     pub(super) file: File,
-    /// Its name in the innermost layer that has names.
+    /// The snapshot's name in the innermost archive that has file names.
     pub(super) name: Option<String>,
 }
 
@@ -74,7 +75,7 @@ impl From<rawzip::Error> for UnpackError {
 
 type Outcome = Result<Unpacked, UnpackError>;
 
-/// Unpacks one input.
+/// Unpacks the snapshot from one input, and enforces the limits across its nested archives.
 pub(super) struct Unpacker<'a> {
     /// Directories for temporary files; the first one with enough space is used.
     directories: &'a [PathBuf],
@@ -173,7 +174,7 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Reads to the end of the input.
+    /// Discards the rest of the input, counting the bytes against `SKIPPED_BYTES_MAX`.
     fn skip(&mut self, input: &mut dyn Read) -> Result<(), UnpackError> {
         while self.skipped_bytes <= SKIPPED_BYTES_MAX {
             self.progress.advance(0)?;
@@ -223,11 +224,12 @@ fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// The one snapshot among the entries of an archive.
+/// Selects the single snapshot among the entries of an archive.
 #[derive(Default)]
 struct Choice {
     found: Option<(String, Unpacked)>,
-    /// The first entry in a foreign format, which may be the snapshot if no other is.
+    /// The format of the first entry that kat cannot unpack. That entry may be the snapshot if no
+    /// other entry is.
     foreign: Option<Foreign>,
 }
 

@@ -15,12 +15,13 @@ use super::progress::Progress;
 use kat_core::store::Reader;
 use kat_server::process::yield_to_others;
 
-/// Bytes that are written at once.
+/// The size of a snapshot's write buffer, in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Bytes that wait for the disk at most.
+/// How many bytes of a snapshot are written before they are flushed to disk.
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
-/// Takes the bytes of a database, and adds their hash.
+/// A writer that hashes a snapshot's database, reports progress, and appends the SHA-256 at the
+/// end.
 pub(crate) struct Hashing<W> {
     inner: W,
     hash: Sha256,
@@ -28,13 +29,13 @@ pub(crate) struct Hashing<W> {
 }
 
 impl<W: Write> Hashing<W> {
-    /// Begins a database of so many bytes.
+    /// Creates the writer, and begins the progress step for a database of size `bytes`.
     pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> Hashing<W> {
         progress.begin("Saving", bytes);
         Hashing { inner, hash: Sha256::new(), progress: progress.clone() }
     }
 
-    /// Writes the hash.
+    /// Appends the hash, and flushes the writer.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.inner.write_all(&self.hash.finalize())?;
         self.inner.flush()
@@ -54,7 +55,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// Writes a store, as it is now. Writes to the store go on.
+/// Writes a snapshot of the store's current state to `out`. Writes to the store continue.
 pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress) -> io::Result<()> {
     let begin =
         |bytes| BufWriter::with_capacity(BUFFER_BYTES, Hashing::begin(out, bytes, progress));
@@ -62,7 +63,8 @@ pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress)
     written.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
 
-/// Does the same for a scheduled backup, which may give way to a nearly full store.
+/// Writes a snapshot for a scheduled backup. With `may_postpone`, it fails with `Postponed` if the
+/// store's disk is nearly full.
 pub(super) fn write_backup(
     reader: &Reader,
     file: &File,
@@ -91,8 +93,8 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for Observed<W, F> {
     }
 }
 
-/// Writes a file, and syncs it little by little, with pauses. Otherwise a sync of the raft log
-/// could have to wait for the whole file.
+/// Returns a writer that syncs `file` in small steps, with pauses. Otherwise an fsync of the raft
+/// log could have to wait for the whole file.
 fn paced(file: &File) -> impl Write {
     in_steps(file, |_| {
         let begin = Instant::now();
@@ -103,8 +105,8 @@ fn paced(file: &File) -> impl Write {
     })
 }
 
-/// Writes a file whose bytes go to the disk while further ones are written, so that the sync at the
-/// end has little to wait for.
+/// Returns a writer that starts the kernel's writeback of `file` early, so that the final fsync has
+/// little to wait for.
 pub(crate) fn eager(file: &File) -> impl Write {
     in_steps(file, move |Range { start, end }| {
         // This advice makes Linux start writing. A file system may reject it.
@@ -113,7 +115,7 @@ pub(crate) fn eager(file: &File) -> impl Write {
     })
 }
 
-/// Writes a file, and passes each range of [`UNSYNCED_BYTES_MAX`] or more to `on_step`.
+/// Returns a writer that passes each written range of [`UNSYNCED_BYTES_MAX`] or more to `on_step`.
 fn in_steps(file: &File, on_step: impl Fn(Range<u64>) -> io::Result<()>) -> impl Write {
     let mut step = 0..0;
     Observed(file, move |bytes: &[u8]| {
@@ -126,8 +128,8 @@ fn in_steps(file: &File, on_step: impl Fn(Range<u64>) -> io::Result<()>) -> impl
     })
 }
 
-/// Runs work on a thread of its own, which gets the time that the others leave. The receiver
-/// fails if the system refuses the thread.
+/// Runs `work` on a new low-priority thread, and returns a receiver for its result. The receiver
+/// fails if the thread cannot be started.
 pub(crate) fn in_background<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
