@@ -17,19 +17,19 @@ use kat_proto::endpoint::Endpoint;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, disk};
 
-/// The name of the CA's certificate, without its ending.
+/// The file name of the CA's certificate, without the extension.
 const AUTHORITY: &str = "ca";
 
-/// The files with which a client connects over the network.
+/// The files that `cert issue` has written, with which a client connects over the network.
 #[derive(Clone, Debug)]
 pub struct ClientFiles {
-    /// The certificate of the CA.
+    /// The path of the CA's certificate.
     pub authority: PathBuf,
-    /// The client's certificate.
+    /// The path of the client's certificate.
     pub certificate: PathBuf,
-    /// The client's key.
+    /// The path of the client's private key.
     pub key: PathBuf,
-    /// A URL of the store for clients elsewhere.
+    /// A client URL of this node, for clients on other machines.
     pub endpoint: String,
     /// For how many days the certificate is valid.
     pub days: u32,
@@ -47,14 +47,14 @@ pub fn write_certificate(
     issue_certificate(inputs, name, directory, None).map(|issued| issued.files)
 }
 
-/// A new certificate of a client.
+/// A newly issued client certificate: its files, serial number and expiry time.
 pub struct Issued {
     pub files: ClientFiles,
     pub serial: String,
     pub expires: Option<Timestamp>,
 }
 
-/// The same as [`write_certificate`], for a lifetime other than that of the configuration.
+/// Issues a client certificate like [`write_certificate`]. `ttl` overrides the configured lifetime.
 pub fn issue_certificate(
     inputs: Inputs,
     name: &str,
@@ -94,7 +94,7 @@ pub fn issue_certificate(
     write(&files.key, &new.key, 0o600)?;
     write(&files.certificate, &new.certificate, 0o644)?;
     write(&files.authority, &new.authorities, 0o644)?;
-    // If the directory of the node is read-only, the record is made at the first connection.
+    // If `pki/` is read-only, the node records the certificate at the client's first connection.
     new.put_on_record(&place.paths.pki_dir).ok();
     let expires = Timestamp::from_second(new.record.expires).ok();
     Ok(Issued { files, serial: new.serial, expires })
@@ -122,11 +122,11 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
     synced::write(path, text.as_bytes(), mode).map_err(|why| disk("write", path, &why))
 }
 
-/// A certificate, or a name whose certificates are revoked.
+/// A row of `cert list`: a certificate, or a name whose certificates are revoked.
 #[derive(Clone, Debug, Serialize)]
 pub struct CertificateRow {
     pub name: String,
-    /// `ca`, `node` or `client`.
+    /// The kind of certificate: `ca`, `node` or `client`.
     pub kind: &'static str,
     /// `valid`, `expired`, `revoked`, `untrusted` (its CA was replaced), or `removed` (a node
     /// whose certificate could not be revoked).
@@ -135,7 +135,8 @@ pub struct CertificateRow {
     pub serial: Option<String>,
 }
 
-/// The certificates, and the removed nodes that have had the key of the newest CA.
+/// Returns the rows of `cert list`, and the names of the removed nodes that have had the newest
+/// CA's private key.
 pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<String>), Failure> {
     let dir = place::of(inputs)?.paths.pki_dir;
     let (pki, ledger) = (Pki::open(&dir)?, read_ledger(&dir)?);

@@ -26,7 +26,7 @@ use kat_state::{Credentials, Error, EtcdStore, Options};
 /// The pause before a request to an unavailable store is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The most causes that are logged while the store is unavailable; further ones are not.
+/// The maximum number of distinct errors that are logged while the store is unavailable.
 const CAUSES_MAX: usize = 16;
 
 /// The port of an `http` URL that names none.
@@ -35,7 +35,7 @@ const HTTP_PORT: u16 = 80;
 /// The port of an `https` URL that names none.
 const HTTPS_PORT: u16 = 443;
 
-/// What to do about an endpoint that is no URL.
+/// The fix that is suggested for an endpoint that is not a valid URL.
 const FIX: &str = "correct --endpoints";
 
 /// An external store, and how to connect to it.
@@ -49,10 +49,10 @@ pub struct RemoteStore {
     pub allow_plaintext: bool,
 }
 
-/// Takes part in the cluster of an external store, until it is asked to stop.
+/// Runs a node without a member, using the cluster in an external store, until it is asked to stop.
 ///
 /// # Errors
-/// There is no cluster in that store, or the store refuses the user.
+/// The external store has no cluster, or refuses the user.
 pub async fn run_client_only(
     inputs: Inputs,
     remote: RemoteStore,
@@ -61,11 +61,11 @@ pub async fn run_client_only(
     with_external_store(Purpose::Run, inputs, remote, TlsFiles::default(), on_ready).await
 }
 
-/// Creates a cluster in an external store, unless it has one of that name, and takes part
-/// in it.
+/// Creates a cluster in an external store, unless the store has one with the same name, and then
+/// runs a node without a member.
 ///
 /// # Errors
-/// That store holds another cluster, or refuses the user.
+/// The external store holds another cluster, or refuses the user.
 pub async fn init_client_only(
     inputs: Inputs,
     remote: RemoteStore,
@@ -92,7 +92,7 @@ pub async fn with_external_store(
     take_part(inputs, purpose, state, &stop, cluster?, on_ready).await
 }
 
-/// Reads the keys of the cluster.
+/// Reads the cluster's UID, name and configuration, retrying while the store is unavailable.
 async fn read(state: &EtcdStore) -> Result<Cluster, Report> {
     let found = retry(|| keys::read(state)).await;
     found.map_err(|error| store("read the cluster's keys", &error))?.ok_or_else(|| {
@@ -102,7 +102,7 @@ async fn read(state: &EtcdStore) -> Result<Cluster, Report> {
     })
 }
 
-/// Writes the keys of the cluster, unless the store has them.
+/// Writes the cluster's UID, name and configuration, unless the store has them already.
 async fn create(state: &EtcdStore, config: &Config) -> Result<Cluster, Report> {
     let stored = Stored { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
     let new = Cluster { uid: uuid::Uuid::new_v4().to_string(), stored };
@@ -162,7 +162,7 @@ fn oddity(password: &str) -> Option<&'static str> {
     }
 }
 
-/// Parses an endpoint. As with etcdctl, one without a scheme uses TLS if there are files for TLS.
+/// Parses an endpoint. As in etcdctl, an endpoint without a scheme uses TLS if TLS files are given.
 fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
     if endpoint.contains('@') && !endpoint.starts_with("unix") {
         // The endpoint is not shown: it may hold a password.
@@ -240,7 +240,7 @@ fn hint(error: &str) -> Option<&'static str> {
         .then_some("the store may have rejected the client certificate: check --cert and --key")
 }
 
-/// Takes part in the election until the node is asked to stop.
+/// Takes part in the KAT Leader election until the node is asked to stop.
 async fn take_part(
     inputs: Inputs,
     purpose: Purpose,

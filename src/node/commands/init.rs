@@ -34,14 +34,14 @@ use kat_server::member::archive::old_archive;
 use kat_server::member::{Lock, Origin, create, make_private, member_exists};
 use kat_server::process::{SecondSignal, Stop};
 
-/// What `init` has to do.
+/// The action that `init` takes, depending on the contents of the data directory.
 #[derive(Debug)]
 enum Task {
     /// Create a cluster.
     Create,
     /// Complete an interrupted `init`.
     Complete(Box<Record>),
-    /// Start the node: it has a cluster of this name.
+    /// Start the existing node, which already belongs to a cluster with the configured name.
     Start(Box<Record>),
 }
 
@@ -61,7 +61,7 @@ pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     create_and_run(inputs, config, paths, record, on_ready).await
 }
 
-/// Carries out an `init` that was requested in the record.
+/// Runs `init` for a data directory whose `kat-state.json` has the state `init.requested`.
 pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
@@ -72,7 +72,7 @@ pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<
 /// Describes what `init` would do, and changes nothing.
 ///
 /// # Errors
-/// Those of `init`.
+/// The checks of `init` fail.
 pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
@@ -110,7 +110,7 @@ fn task(config: &Config, data_dir: &Path) -> Result<Task, Report> {
     })
 }
 
-/// The record of a node that begins to make a cluster.
+/// Returns the `kat-state.json` content for a node that begins to create a cluster.
 pub(crate) fn new_record(config: &Config) -> Record {
     Record {
         state: State::InitInProgress,
@@ -152,7 +152,7 @@ async fn create_and_run(
     make_private(&paths.data_dir)?;
     let lock = Lock::wait_for_readers(&paths.data_dir).await?;
     record.write(&paths.data_dir)?;
-    // With the record: a start that found no space for it is one of a machine without a node.
+    // Only after the record: if the record found no space, the machine still has had no node.
     paths.create_agent_dir()?;
     if record.step < Step::Store {
         if !member_exists(&paths.data_dir)? {

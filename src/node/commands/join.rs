@@ -1,7 +1,7 @@
 //! `kat-agent join`: adds this machine to a cluster, and runs its node.
 //!
-//! Nothing is changed until all checks have passed, here and in the cluster. Then the steps are
-//! recorded in `kat-state.json`, so that the same command goes on after an interruption.
+//! Nothing is changed until all checks have passed, locally and in the cluster. Then the steps are
+//! recorded in `kat-state.json`, so that the same command resumes after an interruption.
 //!
 //! 1. `locate` finds the data directory, and the node that it has had.
 //! 2. `Attempt::prepare` verifies the cluster, asks for its offer, and binds the ports. The
@@ -42,19 +42,19 @@ use kat_server::member::{
 };
 use kat_server::process::{SecondSignal, Stop, start_command};
 
-/// The port of a URL that names none.
+/// The default join port, for a URL without a port.
 const API_PORT: u16 = 9115;
 
 /// How far the clock of this machine may be from that of the cluster, in seconds. Certificates
 /// need synchronized clocks.
 const CLOCK_DRIFT_MAX: u64 = 60;
 
-/// What the operator asks for.
+/// The arguments of `kat-agent join`.
 #[derive(Clone)]
 pub struct JoinRequest {
-    /// The URL of a node of the cluster.
+    /// The join port URL of any node of the cluster.
     pub url: String,
-    /// The token.
+    /// The join token, or a text that contains it, such as the output of `token create`.
     pub token: String,
     /// Whether to join although a voter is down.
     pub allow_degraded: bool,
@@ -68,10 +68,10 @@ pub(crate) struct Attempt {
     config: Config,
     paths: Paths,
     ports: Ports,
-    /// The record in the data directory, if there is one.
+    /// The data directory's `kat-state.json` from before this attempt, if there is one.
     previous: Option<Record>,
     client: JoinClient,
-    /// The certificate of the CA.
+    /// The certificate of the cluster's CA, as PEM.
     authority: String,
     node: NewNode,
     question: Question,
@@ -207,7 +207,7 @@ impl Attempt {
         }
         let end = *joining.end.lock();
         if let (Err(report), None) = (&outcome, end) {
-            // The node did not get as far as to follow the cluster.
+            // The node failed before it began to catch up with the cluster.
             outcome = Err(joining.undo(report.clone(), is_member).await.unwrap_or_else(incomplete));
         }
         let end = *joining.end.lock();
@@ -217,7 +217,7 @@ impl Attempt {
         Ok(outcome?)
     }
 
-    /// The record with which the node begins, or goes on.
+    /// Returns the `kat-state.json` content with which the join begins or resumes.
     fn record(&self) -> Record {
         let begun = self.previous.as_ref().filter(|record| record.state == State::JoinInProgress);
         Record {
@@ -233,7 +233,8 @@ impl Attempt {
         }
     }
 
-    /// Moves the store of the node that the directory has had until now out of the way.
+    /// Moves the store of the directory's previous node aside. Returns what is needed to restore
+    /// that node; `None` if there was none.
     fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<Earlier>, Report> {
         let Some(previous) = &self.previous else { return Ok(None) };
         if previous.state == State::JoinInProgress {
@@ -265,8 +266,8 @@ fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<Record>), Fai
     Ok((inputs, look, paths, Some(record)))
 }
 
-/// Gives a node that joins again a new key, so that the revocation of the member that it replaces
-/// covers the old one. The key stays only if an earlier attempt has bound the token to it.
+/// Gives a rejoining node a new key, so that revoking the member that it replaces also revokes the
+/// old key. The old key stays only if an earlier attempt has bound the token to it.
 async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Question) {
     let Some(fresh) = NewNode::fresh() else { return };
     question.credentials.key = fresh.id();
@@ -276,7 +277,7 @@ async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Ques
     }
 }
 
-/// Asks the cluster for a place, and writes what it answers.
+/// Asks the cluster to add this node as a learner, and writes the certificates and an empty member.
 async fn admit(
     joining: &Joining,
     question: Question,
@@ -292,7 +293,7 @@ async fn admit(
         request: node.request()?,
         hosts: subject(config).hosts,
     };
-    // A signal does not end this request: what the cluster has done must be known to be undone.
+    // A signal does not cancel this request: undoing the join needs to know its result.
     let admission: Admission = joining.client.post("/join/add", &application).await?;
     let Admission { certificate, authority_key, .. } = &admission;
     node.write_certificate(&paths.pki_dir, certificate, authority_key)?;
@@ -308,7 +309,7 @@ async fn admit(
     Ok(())
 }
 
-/// Removes the files of a node that has not joined. An earlier node comes back.
+/// Removes the files of a failed join, and restores the `earlier` node if there was one.
 fn clean_up(paths: &Paths, earlier: Option<Earlier>) -> Result<(), Report> {
     let Paths { data_dir, pki_dir, .. } = paths;
     remove_member(data_dir)?;
@@ -325,7 +326,7 @@ fn clean_up(paths: &Paths, earlier: Option<Earlier>) -> Result<(), Report> {
         }
         return Ok(());
     };
-    // First the record: with that of the `join`, the next one would remove the old store.
+    // The record comes first: with the join's record, the next `join` would remove the old store.
     record.write(data_dir)?;
     store.map_or(Ok(()), |store| {
         let old = data_dir.join(store);
@@ -341,13 +342,13 @@ fn remove_member(data_dir: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// The node has become a voter, but this process cannot run it.
+/// Returns the error for a node that has become a voter, but that this process cannot run.
 fn incomplete() -> Report {
     let fix = "run the same command again: it resumes where it was interrupted";
     Kind::STORE.report("the node is a member of the cluster, but it does not run", fix)
 }
 
-/// Reads the record of a data directory. One that belongs to something else is refused.
+/// Reads a data directory's `kat-state.json`, if any. Refuses a directory that `join` may not use.
 fn previous(data_dir: &Path) -> Result<Option<Record>, Report> {
     Lock::check_free(data_dir)?;
     match inspect(data_dir)? {
@@ -394,7 +395,7 @@ fn check_previous(record: &Record, offer: &Offer, data_dir: &Path) -> Result<(),
     Ok(())
 }
 
-/// Reads the URL of a node. Its port may be left out.
+/// Parses the join port URL of a node. The scheme and the port may be omitted.
 fn api_url(text: &str) -> Result<Endpoint, Report> {
     let text = text.trim_end_matches('/');
     let with_scheme = if text.contains("://") { text } else { &format!("https://{text}") };
@@ -409,7 +410,8 @@ fn api_url(text: &str) -> Result<Endpoint, Report> {
 
 fn check_authority(greeting: &Greeting, token: &Token, url: &Endpoint) -> Result<(), Report> {
     let hash = hash_of(&greeting.authority)?;
-    // The hash is that of the first certificate, and all in the text would be trusted.
+    // The hash covers only the first certificate, but all certificates in the text would be
+    // trusted.
     let is_alone = greeting.authority.matches("-----BEGIN ").count() == 1;
     if is_alone && hash == token.authority {
         return Ok(());

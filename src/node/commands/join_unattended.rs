@@ -34,13 +34,13 @@ use kat_server::process::{SecondSignal, Stop, notify};
 const PATIENCE: Duration = Duration::from_secs(120);
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// The file in the agent's directory that names the token of the last `join --exit`.
+/// The file in `agent_dir` that records the token id and member id of the last `join --exit`.
 const RECEIPT: &str = "joined-with";
 
 /// Joins a cluster, and stops the node as soon as it is a full member.
 ///
 /// # Errors
-/// Those of `join`.
+/// The join fails, for the same reasons as `join`.
 pub async fn join_and_exit(
     inputs: Inputs,
     request: JoinRequest,
@@ -85,15 +85,15 @@ fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
     is_member.then(|| (paths.agent_dir.join(RECEIPT), text))
 }
 
-/// A join that the configuration asks for.
+/// A join that `join.url` and `join.tokenFile` in the configuration request, after its checks.
 pub(crate) struct ConfiguredJoin {
     stop: Stop,
     attempt: Attempt,
 }
 
 impl ConfiguredJoin {
-    /// Tells whether a configuration asks for a join. Half of the fields are enough: such a
-    /// machine must not create a cluster either.
+    /// Returns whether `join.url` or `join.tokenFile` is set. Either is enough: a machine with an
+    /// incomplete join configuration must not create a cluster.
     pub(crate) fn is_wanted(config: &Config) -> bool {
         config.spec.join_url.is_some() || config.spec.join_token_file.is_some()
     }
@@ -114,8 +114,8 @@ impl ConfiguredJoin {
         ConfiguredJoin { stop, attempt }.run(on_ready).await
     }
 
-    /// Makes the checks once, for a node that can also start without joining. `None` means that
-    /// the join is not possible now, and the log says why.
+    /// Runs the join checks once, for a node that can also start without joining. Returns `None`,
+    /// and logs why, if the join is not possible now.
     pub(crate) async fn try_once(
         inputs: &Inputs,
         config: &Config,
@@ -140,7 +140,8 @@ impl ConfiguredJoin {
         running.await.map_err(restartable)
     }
 
-    /// Warns if this node has created a cluster of its own, and its token is for another one.
+    /// Warns if this node has created its own cluster, but its configured token is for another
+    /// cluster.
     pub(crate) fn warn_if_elsewhere(config: &Config, paths: &Paths, node: &Record) {
         let text = config.spec.join_token_file.as_ref().and_then(|it| token_file::read(it).ok());
         let token = text.and_then(|text| Token::parse(&text).ok());
@@ -156,7 +157,7 @@ impl ConfiguredJoin {
     }
 }
 
-/// Repeats the checks while they fail for a reason that may pass.
+/// Repeats the join checks while they fail for a temporary reason, until the timeout.
 async fn wait(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
     let (begin, mut logged) = (Instant::now(), String::new());
     loop {
@@ -203,7 +204,7 @@ fn read_token(file: &Path) -> Result<String, Report> {
     }
 }
 
-/// Tells whether the same join may succeed later, without a change on this machine.
+/// Returns whether a join failure is temporary: the join may succeed later without a local change.
 fn may_pass(failure: &Failure) -> bool {
     let kinds = [
         Kind::JOIN_LATER,
@@ -216,7 +217,8 @@ fn may_pass(failure: &Failure) -> bool {
     matches!(failure, Failure::Other(report) if kinds.iter().any(|kind| report.is(*kind)))
 }
 
-/// Gives a refusal that ends when a voter is back an exit code after which systemd restarts.
+/// Changes the exit code of a refusal caused by a voter that is down, so that systemd restarts the
+/// service.
 fn restartable(failure: Failure) -> Failure {
     match failure {
         Failure::Other(report) if report.is(Kind::UNSAFE) => {
@@ -227,7 +229,7 @@ fn restartable(failure: Failure) -> Failure {
     }
 }
 
-/// Adds to a refusal that the data directory may be empty by mistake.
+/// Adds a hint that the data disk may be unmounted, if this machine has had a node.
 fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
     match failure {
         Failure::Other(report) if paths.had_node() => {

@@ -9,7 +9,7 @@ use crate::join::wire::{NewToken, TokenRow, TokenWish};
 use kat_server::config::Inputs;
 use kat_server::errors::Failure;
 
-/// Makes a token for one node.
+/// Creates a join token for one node, valid for `ttl`.
 ///
 /// # Errors
 /// No node runs here, or the cluster has no quorum.
@@ -30,7 +30,7 @@ pub async fn list_tokens(inputs: Inputs) -> Result<Vec<TokenRow>, Failure> {
     local_node(inputs)?.get("/tokens").await
 }
 
-/// Deletes a token; returns whether there was one.
+/// Deletes a join token. Returns whether the token existed.
 ///
 /// # Errors
 /// No node runs here, or the cluster has no quorum.
@@ -38,7 +38,7 @@ pub async fn delete_token(inputs: Inputs, id: &str) -> Result<bool, Failure> {
     local_node(inputs)?.post("/tokens/delete", &id).await
 }
 
-/// Removes the member with this name or id, or only returns what would be left.
+/// Removes the member with this name or id. With `is_plan`, only returns what the result would be.
 ///
 /// # Errors
 /// No node runs here, there is no such member, or the cluster would lose its quorum.

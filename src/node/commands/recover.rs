@@ -1,11 +1,11 @@
 //! `kat-agent recover`: makes a cluster of one member after a quorum is permanently lost.
 //!
-//! The other members are removed by commands in the raft log of this node, without their
-//! consent, and the cluster gets another id: members that come back are refused, and stop for good
-//! (`runtime/fence.rs`). Everything that this node has acknowledged stays; writes
-//! that only the other members have are lost. The operator is therefore shown how much this node
-//! has, and the members that answer (`survivors.rs`), and confirms with the name of the cluster.
-//! The revision is raised and compacted, so that watchers notice the loss.
+//! The other members are removed by commands in the raft log of this node, without their consent,
+//! and the cluster gets another id: members that come back are refused, and stop for good
+//! (`runtime/fence.rs`). Everything that this node has acknowledged stays; writes that only the
+//! other members have are lost. The operator therefore sees the log positions of this node and of
+//! the members that respond (`survivors.rs`), and confirms with the cluster name. The revision is
+//! raised and compacted, so that watchers notice the loss.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -34,9 +34,9 @@ use kat_server::log::printable;
 use kat_server::member::{Lock, MEMBER, Member, StoppedMember, revision_after_loss, transport};
 use kat_wire::api;
 
-/// A node that does not run, and the state of its cluster.
+/// A stopped node and the state of its cluster, as `kat-agent recover` has examined them.
 pub struct StoppedNode {
-    /// The name of the cluster, with which the operator confirms.
+    /// The cluster name, which the operator types to confirm the recovery.
     pub cluster: String,
     /// The state of the node and of its cluster, as text for the operator.
     pub summary: String,
@@ -50,8 +50,8 @@ pub struct StoppedNode {
     options: replica::Options,
 }
 
-/// Reads the node of a data directory, and changes nothing there. Asks the other members that run
-/// how much they have.
+/// Reads the stopped node of a data directory without changing it, and queries the log positions of
+/// the other members that run.
 ///
 /// # Errors
 /// There is no node, it runs, or its store is damaged.
@@ -73,7 +73,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let member = member.map_err(|report| with_repair(report, &data_dir))?;
     let (own, mut members) = (member.identity, member.reader.members());
     if members.is_empty() {
-        // The store has not arrived.
+        // The node has not received its first snapshot.
         return Err(joining(&data_dir).into());
     }
     members.retain(|other| other.id != own.member.0);
@@ -99,11 +99,11 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
 }
 
 impl StoppedNode {
-    /// Checks that the cluster has lost its quorum, and that no other member that answers has
-    /// newer data, unless that is allowed.
+    /// Checks that the cluster has lost its quorum and, unless `allow_older` is set, that no member
+    /// that responded has newer data.
     ///
     /// # Errors
-    /// The operator should do something else.
+    /// A recovery from this node is not advisable. The error says what to do instead.
     pub fn check(&self, allow_older: bool) -> Result<(), Failure> {
         match self.advice.refusal() {
             Some(_) if allow_older && matches!(self.advice, Advice::UseOther(_)) => Ok(()),
@@ -139,14 +139,15 @@ impl StoppedNode {
         raised?;
         lineage::forget_replacement(&self.data_dir)?;
         if self.record.state == State::JoinInProgress {
-            // There is no cluster any more that it could go on to join.
+            // The cluster that the node was joining no longer exists.
             Record { state: State::Joined, ..self.record }.write(&self.data_dir)?;
         }
         Ok(())
     }
 }
 
-/// Waits until the member is the only one, and then ends all watches that resume.
+/// Waits until the member is the only one. Then raises and compacts the revision, so that every
+/// resumed watch fails.
 async fn raise_revision(replica: &Replica) -> Result<(), Report> {
     replica.ready().await.map_err(|why| {
         let fix = "run the same command again";
@@ -154,7 +155,7 @@ async fn raise_revision(replica: &Replica) -> Result<(), Report> {
     })?;
     let revision = revision_after_loss(replica.reader().revision(), Timestamp::now());
     let compact = Request::Compact(CompactionRequest { revision, physical: false });
-    // An alarm can refuse it, and must not prevent the recovery.
+    // An alarm can reject the compaction, and must not prevent the recovery.
     if let Err(why) = replica.propose(&Caller::recovery(), compact).await {
         tracing::warn!(%why, "the revision is not raised: restart all clients that watch");
     }

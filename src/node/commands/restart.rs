@@ -22,11 +22,11 @@ use kat_server::process::{SecondSignal, Stop};
 
 /// A configuration with which the node can start.
 struct Prepared {
-    /// What the configuration was made from.
+    /// The inputs from which `config` was loaded.
     inputs: Inputs,
     config: Config,
     ports: Ports,
-    /// Why the node does not start with the configuration in the store, if so.
+    /// Why the configuration in the store cannot be used; `None` if the node starts with it.
     unusable: Option<String>,
 }
 
@@ -69,13 +69,13 @@ async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
     Ok((config, ports))
 }
 
-/// Takes the lock of a data directory, after the commands that read it; `None` if the node is
-/// asked to stop meanwhile.
+/// Locks a data directory, waiting for commands that are reading it; `None` if the node is asked to
+/// stop meanwhile.
 async fn take_lock(inputs: &Inputs, paths: &Paths, stop: &Stop) -> Result<Option<Lock>, Failure> {
     if let Ok(lock) = Lock::take(&paths.data_dir) {
         return Ok(Some(lock));
     }
-    // The log says what the node waits for.
+    // Start the log, so that it can say what the node waits for.
     let spec = place::of(inputs.clone())?.config.spec;
     log::start(spec.log_format, &spec.log_level);
     tokio::select! {

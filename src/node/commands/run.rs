@@ -1,8 +1,8 @@
 //! `kat-agent run`: starts the existing node of a data directory.
 //!
 //! With `--init`, as the service unit runs it, the first start of a machine creates the
-//! cluster. A data directory that is empty later is a loss, such as a disk that is not mounted:
-//! then a new cluster would answer in the place of the old one. A node that still has its keys
+//! cluster. A data directory that is empty later means lost data, such as an unmounted disk, and a
+//! new cluster would then serve in place of the old one. A node that still has its `pki/` keys
 //! replaces its member instead.
 //!
 //! With `join.url` or `join.tokenFile` in the configuration, no start creates a cluster. A machine
@@ -44,7 +44,7 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
         return init_requested(inputs, on_ready).await;
     }
     if record.state == State::Removed {
-        // It may have crashed before it did so, or have run an older version.
+        // The node may have crashed before it moved its keys aside, or have run an older version.
         set_aside_if_removed(&place::of(inputs.clone())?.paths);
     }
     check_state(&record, &paths.data_dir)?;
@@ -55,7 +55,7 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
 /// and completes an `init` that was interrupted.
 ///
 /// # Errors
-/// Those of `init` and `run`, or the data directory is empty and the machine had a node.
+/// `init` or `run` fails, or the data directory is empty and the machine has had a node.
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     restore_record(&inputs, &look)?;
@@ -97,7 +97,7 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
     run_existing(inputs, look, on_ready).await
 }
 
-/// Gives an emptied data directory its node back, if the keys of that node are still there.
+/// Restores `kat-state.json` into an emptied data directory, if the node's `pki/` still exists.
 fn restore_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
     // The start reports paths that cannot be used.
     let Ok(paths) = paths_of(inputs, look, Purpose::Look) else { return Ok(()) };
@@ -107,7 +107,7 @@ fn restore_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
 
 /// Returns the paths of the existing node, or else those in which `purpose` would create one.
 fn paths_of(inputs: &Inputs, look: &Config, purpose: Purpose) -> Result<Paths, Failure> {
-    // `run` finds a node in a directory that cannot be written now; `init` would pass it over.
+    // `run` finds a node in a directory that is not writable now; `init` would skip that directory.
     Ok(match choose(look, Purpose::Run, &inputs.environment) {
         Err(why) if why.is_nothing() => choose(look, purpose, &inputs.environment)?,
         found => found?,

@@ -14,23 +14,23 @@ use crate::backup::progress::Progress;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Report, disk};
 
-/// Endings of archives, which are listed if they hold a snapshot.
+/// The file extensions of archives, which are listed only if they hold a snapshot.
 const ARCHIVES: [&str; 4] = ["gz", "tar", "tgz", "zip"];
-/// Endings after `.db` of files that are always listed.
+/// The extensions of compressed or encrypted `.db` files, which are always listed.
 const ENCODINGS: [&str; 10] = ["7z", "age", "bz2", "gpg", "gz", "lz4", "tgz", "xz", "zip", "zst"];
 
-/// A file in the directory of backups.
+/// A snapshot file in the backup directory, as `snapshot list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedSnapshot {
     /// The path of the file.
     pub file: PathBuf,
-    /// The node whose store it holds, if it has the name of a backup.
+    /// The node whose store the file holds; `None` unless the file is named like a backup.
     pub node: Option<String>,
     /// The time in the name of a backup; without `node`, the modification time of the file.
     pub time: Timestamp,
-    /// Its size.
+    /// The file's size, in bytes.
     pub bytes: u64,
-    /// The revision of the store, or why this version of kat can make none of the file.
+    /// The snapshot's revision, or why this version of kat cannot restore the file.
     pub revision: Result<i64, Report>,
 }
 
@@ -42,8 +42,8 @@ impl ListedSnapshot {
     }
 }
 
-/// Verifies all backups and hands over each at once: the newest first, and files whose names have
-/// no time last. Returns the directory.
+/// Verifies each backup and passes it to `show` immediately: the newest first, and files without a
+/// time in their name last. Returns the backup directory.
 ///
 /// # Errors
 /// The configuration is wrong, or the directory cannot be read.
@@ -93,7 +93,7 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Looks at a file without opening it: that would block for a named pipe.
+    /// Reads a file's metadata without opening it, which would block for a named pipe.
     fn of(file: PathBuf) -> Option<Candidate> {
         let metadata = fs::metadata(&file).ok().filter(fs::Metadata::is_file)?;
         let modified = Timestamp::try_from(metadata.modified().ok()?).ok()?;

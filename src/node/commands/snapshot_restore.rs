@@ -46,42 +46,42 @@ use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::log::printable;
 use kat_server::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
 
-/// What the new store takes on disk beyond the size of the snapshot.
+/// The disk space, in bytes, that a restored store needs beyond the size of the snapshot.
 pub(super) const SPACE_BYTES: u64 = 32 << 20;
 
-/// What the operator wants to restore.
+/// The arguments of `kat-agent snapshot restore`.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The snapshot, which may be a pipe or packed with gzip, tar or zip; `-` is standard input.
     pub file: PathBuf,
-    /// Whether a file without a hash will do.
+    /// Whether to accept a snapshot file without a hash.
     pub skip_hash_check: bool,
-    /// Whether only the plan is wanted. Then nothing on disk changes.
+    /// Whether to only compute the plan, and change nothing on disk.
     pub dry_run: bool,
 }
 
 /// What a snapshot holds, and what a restore would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePlan {
-    /// The snapshot.
+    /// The path of the snapshot.
     pub file: PathBuf,
-    /// When it was saved, if it has the name of a backup.
+    /// When the snapshot was saved, if its backup name or its archive gives the time.
     pub saved: Option<Timestamp>,
     /// When the file was last modified, which copying changes.
     pub modified: Option<Timestamp>,
-    /// The cluster that has saved it, if that was kat's.
+    /// The name of the kat cluster that saved the snapshot; `None` for a snapshot of etcd.
     pub saved_by: Option<String>,
-    /// Its revision.
+    /// The revision of the snapshot.
     pub revision: i64,
-    /// The number of its keys.
+    /// The number of keys in the snapshot.
     pub keys: u64,
-    /// Its users.
+    /// The names of the users in the snapshot.
     pub users: Vec<String>,
-    /// The name of the cluster, with which the operator confirms.
+    /// The cluster name, which the operator types to confirm the restore.
     pub cluster: String,
     /// The UID of the cluster.
     pub uid: String,
-    /// The node.
+    /// The name of the restored node.
     pub node: String,
     /// The revision of the store that is replaced, if there is one that can be read.
     pub revision_replaced: Option<i64>,
@@ -89,7 +89,7 @@ pub struct RestorePlan {
     pub revision_known: i64,
     /// The revision after the restore.
     pub revision_after: i64,
-    /// The data directory.
+    /// The data directory into which the snapshot is restored.
     pub data_dir: PathBuf,
     /// Whether there is a store already, which will be kept beside the new one.
     pub has_old_store: bool,
@@ -97,7 +97,7 @@ pub struct RestorePlan {
 
 /// A snapshot that was verified, and the node that it can be restored to.
 pub struct PlannedRestore {
-    /// What the operator decides about.
+    /// The summary that the operator confirms.
     pub plan: RestorePlan,
     file: File,
     keys: Keys,
@@ -107,21 +107,21 @@ pub struct PlannedRestore {
     paths: Paths,
     destination: Destination,
     next: String,
-    /// The certificates of the archive, if the snapshot comes from one.
+    /// The archived CA files and revocations; empty unless the snapshot comes from an archive.
     certificates: Vec<Row>,
 }
 
-/// A state of an archive.
+/// A snapshot that was rebuilt from the archive (the continuous backup) for one point in time.
 pub struct Fetched {
     /// The snapshot, in a temporary file.
     pub file: File,
-    /// The time of the state.
+    /// The point in time of the snapshot, in milliseconds since 1970, if it is known.
     pub millis: Option<i64>,
-    /// The CA and the revocations of its timeline.
+    /// The CA files and the revocations from the snapshot's timeline in the archive.
     pub certificates: Vec<Row>,
 }
 
-/// What a restore has changed.
+/// The result of a completed restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// Where the old data directory is, if there was one.
@@ -142,7 +142,8 @@ pub fn plan(
     plan_from(inputs, options, || Ok(None), progress)
 }
 
-/// Does the same as [`plan`]. If `fetch` returns a state of an archive, that replaces the file.
+/// Plans a restore like [`plan`]. If `fetch` returns a snapshot from the archive, that snapshot is
+/// used instead of `options.file`.
 pub fn plan_from(
     inputs: &Inputs,
     options: &RestoreOptions,
@@ -234,8 +235,8 @@ fn restored_record(record: Record) -> Record {
     Record { state: State::Initialised, step: Step::Keys, ..record }
 }
 
-/// The record and the configuration of a new node. A snapshot of kat tells the cluster; for one of
-/// etcd the operator has to.
+/// Returns the record and the configuration of a new node. A kat snapshot contains the cluster's
+/// name and configuration; for an etcd snapshot, the operator must supply them.
 fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
     // Any client can write these keys, and both become parts of file names and of messages.
     let is_plain = |text: &String| {
@@ -256,7 +257,7 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
 }
 
 impl PlannedRestore {
-    /// The warning about the certificates that the restore may let in again.
+    /// Returns the warning about revoked certificates that the restore may make valid again.
     #[doc(hidden)]
     pub fn warning(&self) -> String {
         if !self.certificates.is_empty() {
@@ -274,7 +275,8 @@ impl PlannedRestore {
         Some(settings.in_data_dir(&self.plan.data_dir).location.to_string())
     }
 
-    /// Raises the revision above one that clients have seen, or by another amount than the default.
+    /// Adjusts the revision after the restore. `above` is a revision that clients have seen, and
+    /// `by` overrides the default increase.
     #[doc(hidden)]
     pub fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
         if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
@@ -287,7 +289,7 @@ impl PlannedRestore {
         Ok(())
     }
 
-    /// Makes the new member, and puts it in the place of the old one.
+    /// Restores the snapshot into a new member, which replaces the old member.
     ///
     /// # Errors
     /// There is too little space, or the command was interrupted. The old store is unchanged.
@@ -350,8 +352,8 @@ impl PlannedRestore {
         Ok(())
     }
 
-    /// Installs a member in the data directory. Its record is a second step: after a crash between
-    /// them, the directory has a record, and the same restore can be repeated.
+    /// Installs only the `member` directory, and writes `kat-state.json` in a separate step. After
+    /// a crash between the steps the directory has a record, and the restore can be repeated.
     fn swap_member(&self, new: Replacement, record: &Record) -> Result<Option<PathBuf>, Report> {
         let data_dir = &self.plan.data_dir;
         let write_record = || record.write(data_dir).and_then(|()| give_back(data_dir));
@@ -367,7 +369,7 @@ impl PlannedRestore {
         let config = &self.config;
         let peer_urls = config.advertised_peer_urls();
         let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
-        // Never the ids of another cluster, not even of an earlier restore.
+        // A random token gives ids that no other cluster has, not even an earlier restore.
         let token = format!("{}/{}/{}", self.record.cluster_name, self.record.uid, Uuid::new_v4());
         let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
         let cluster_json = self.record.newest_config().to_owned();
@@ -388,14 +390,14 @@ impl PlannedRestore {
         record_predecessors(directory, (&self.plan.data_dir, &self.record.member_id), &self.file)?;
         let member_id = identity.member.to_string();
         if self.plan.has_old_store {
-            // The node records it again when it starts.
+            // The node records its backup directory again when it starts.
             directory::record(&self.paths, &directory.join(MEMBER)).ok();
         }
         Ok(Record { member_id, members: 1, election_key: None, ..self.record.clone() })
     }
 
-    /// Copies the certificates that lie below the old directory, so that those of clients stay
-    /// valid.
+    /// Copies `pki/` into the new directory if it is inside the old data directory, so that client
+    /// certificates stay valid.
     fn keep_certificates(&self, directory: &Path) -> Result<(), Report> {
         match self.paths.pki_dir.strip_prefix(&self.plan.data_dir) {
             Ok(below) => copy_certificates(&self.paths.pki_dir, &directory.join(below)),

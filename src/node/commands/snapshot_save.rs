@@ -1,7 +1,7 @@
 //! `kat-agent snapshot save`: writes the store of a member as a file that etcd's tools read.
 //!
-//! A running node sends its store over the admin socket; of a stopped one the data directory is
-//! opened. Neither needs a quorum. Of a damaged member, the intact keys are saved. Any other
+//! A running node sends its store over the admin socket; a stopped node's data directory is opened
+//! directly. Neither needs a quorum. From a damaged member, the intact keys are saved. Any other
 //! running member is read through its client URL.
 
 use std::fs::{self, File};
@@ -33,28 +33,29 @@ use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::member::{Lock, Salvaged, StoppedMember};
 
-/// Where a snapshot goes.
+/// The destination of `kat-agent snapshot save`.
 pub enum Target {
     /// A new file among the backups of the node.
     Backups,
-    /// This file, which must not exist.
+    /// The file at the given path, which must not exist.
     File(PathBuf),
-    /// Somewhere else, such as a pipe.
+    /// A writer, such as standard output or a pipe.
     Stream(Box<dyn Write + Send>),
 }
 
-/// A snapshot that was saved.
+/// A snapshot that was saved to a file and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// The file, if it is one.
+    /// The path of the snapshot file.
     pub file: PathBuf,
-    /// Its size.
+    /// The file's size, in bytes.
     pub bytes: u64,
     /// The revision of the store.
     pub revision: i64,
 }
 
-/// Saves the store of a node. A file appears when it is complete and was read back.
+/// Saves a snapshot of a node's store. A file gets its final name only after it is complete and
+/// verified. Returns `None` if the target is a stream.
 ///
 /// # Errors
 /// There is no node, its store cannot be read, or the target cannot be written. If damage has cost
@@ -71,7 +72,7 @@ pub async fn save(
     Ok(saved)
 }
 
-/// Does the same as [`save`], and returns a warning if the snapshot may lack acknowledged writes.
+/// Saves a snapshot like [`save`], and also returns a warning if it may lack acknowledged writes.
 pub async fn save_with_warning(
     inputs: Inputs,
     target: Target,
@@ -80,7 +81,8 @@ pub async fn save_with_warning(
     save_from(&Origin::Directory(&of_node(inputs)?), target, &progress).await
 }
 
-/// Does the same for the member at one of some endpoints.
+/// Saves a snapshot of the member at one of `remote`'s endpoints. Also returns a warning if that
+/// member may be stale.
 #[doc(hidden)]
 pub async fn save_remote(
     remote: Remote,
@@ -90,7 +92,7 @@ pub async fn save_remote(
     save_from(&Origin::Endpoints(&remote), target, &progress).await
 }
 
-/// The member that the command names.
+/// The member to save: a local data directory, or client endpoints.
 enum Origin<'a> {
     Directory(&'a Place),
     Endpoints(&'a Remote),
@@ -155,7 +157,7 @@ async fn save_from(
     }
 }
 
-/// Reports a snapshot that lacks keys, with the code of the damage.
+/// Returns the error for a snapshot that lacks damaged keys. It keeps the error code of `damage`.
 fn incomplete(damage: Report, file: &Path, why: Option<String>) -> Report {
     let what = format!("{} was written, but has only the intact keys", quoted(file));
     let fix = format!(
@@ -183,8 +185,9 @@ fn open_stream(path: &Path) -> Result<File, Report> {
     }
 }
 
-/// Copies a store. Returns the warning of a salvaged or stale one, and the damage that has cost
-/// keys. Such a store goes only to a file that the operator has named: it is no ordinary backup.
+/// Writes a snapshot to `out`. Returns a warning if the store is salvaged or stale, and the damage
+/// report if keys were lost. A store with lost keys is no ordinary backup, so it needs `is_named`:
+/// a file that the operator has named.
 async fn copy(
     origin: &Origin<'_>,
     out: impl Write + Send,
@@ -219,7 +222,7 @@ async fn copy(
     copied.map(|()| (warning, loss))
 }
 
-/// Reads a file back, and gives it its name.
+/// Syncs and verifies a snapshot file, and renames it to the `name` for its revision.
 fn finish(
     partial: Partial,
     name: impl FnOnce(i64) -> PathBuf,
@@ -235,9 +238,9 @@ fn finish(
     Ok(Saved { file, bytes, revision })
 }
 
-/// Where the store comes from.
+/// The source of a snapshot of a local data directory.
 enum Source {
-    /// The node that runs in this directory.
+    /// A running node, which sends the snapshot over its admin socket.
     Running(Admin),
     /// The store of a node that does not run.
     Stopped(Box<StoppedMember>, Lock),
@@ -258,8 +261,8 @@ impl Source {
                 Err(Kind::LOCKED.report(what, fix).into())
             }
             (Contents::Node(_) | Contents::EtcdStore, false) => {
-                // Nothing is written there: its disk may be full.
-                // A node that starts now waits: it would change the files that are read.
+                // Nothing is written to the data directory, whose disk may be full. The shared lock
+                // makes a starting node wait, because it would change the files.
                 let lock = Lock::share(data_dir)?;
                 let options = replica_options(&place.config, data_dir);
                 let is_node = matches!(place.contents, Contents::Node(_));

@@ -20,7 +20,7 @@ use kat_server::errors::{Kind, Report};
 /// `path` once it is complete.
 ///
 /// # Errors
-/// The input is no intact snapshot, or the volume does not take it.
+/// The input is not an intact snapshot, or it cannot be written to the volume.
 #[doc(hidden)]
 pub fn upload_snapshot(
     options: &RestoreOptions,
@@ -45,7 +45,8 @@ pub fn upload_snapshot(
     Ok(revision)
 }
 
-/// Refuses a file that does not fit twice: the restored store takes as much again.
+/// Refuses a snapshot that does not fit twice on the volume: the restored store needs as much
+/// again.
 fn check_space(path: &Path, bytes: u64) -> Result<(), Report> {
     let (needed, space) =
         (2 * bytes + SPACE_BYTES, path.ancestors().find_map(|it| measure(it).ok()));

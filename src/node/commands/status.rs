@@ -36,20 +36,20 @@ use kat_server::member::{Lock, MEMBER, StoppedMember};
 /// How long a running node has to answer. It waits up to 3.5 s for other members.
 const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
 
-/// With less free space, in bytes, the storage engine cannot start.
+/// The minimum free disk space, in bytes, with which the storage engine can start.
 const SPACE_MIN: u64 = 4 << 20;
 
 /// The state of a node, and of its cluster if it runs.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "agent", rename_all = "lowercase")]
 pub enum Status {
-    /// It runs, and has answered.
+    /// The node is running, and has reported the status of its cluster.
     Running(Box<ClusterStatus>),
-    /// It does not.
+    /// The node is stopped, or does not respond.
     Stopped(Box<StoppedStatus>),
 }
 
-/// A node that does not run, or does not answer.
+/// The status of a node that is stopped or does not respond, read from its data directory.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoppedStatus {
@@ -59,20 +59,21 @@ pub struct StoppedStatus {
     pub uid: String,
     /// The node's name.
     pub node: String,
-    /// Its data directory.
+    /// The node's data directory.
     pub data_dir: PathBuf,
     /// What keeps the node from starting, if something does.
     pub cause: Option<Report>,
-    /// What its store has, if it can be read.
+    /// The log position and revision of the node's store, if the store can be read.
     pub store: Option<Position>,
     /// The command that starts the node.
     pub next: String,
-    /// The case in which it must not be started, if it has other members.
+    /// A warning about when the node must not be started; `None` if it is the only member.
     pub warning: Option<String>,
 }
 
 impl Position {
-    /// That of a member with this last entry of the raft log, which last wrote at that time.
+    /// Creates a position from the last raft log entry, the revision and the time of the last
+    /// write.
     pub(crate) fn new(
         (index, term): (LogIndex, Term),
         revision: i64,
@@ -82,12 +83,13 @@ impl Position {
         Position { term: term.0, index: index.0, revision, last_write }
     }
 
-    /// That of a member that does not run.
+    /// Returns the position of a stopped member.
     pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> Position {
         Position::new(member.last, member.reader.revision(), written)
     }
 
-    /// The higher one has the newer data.
+    /// Returns the term and index for comparisons: the position with the higher pair has newer
+    /// data.
     pub(crate) fn age(&self) -> (u64, u64) {
         (self.term, self.index)
     }
@@ -104,7 +106,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// Returns the state of the node that these inputs mean.
+/// Returns the status of the node whose data directory `inputs` select.
 ///
 /// # Errors
 /// There is no node in the directory, or it belongs to no cluster.
@@ -112,7 +114,8 @@ pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
     Ok(verdict(inputs).await?.map_or_else(Status::Stopped, Status::Running))
 }
 
-/// Does the same as [`status`], and reads the answer of a running node as any type.
+/// Gets the status like [`status`], but decodes a running node's response as `T`. The inner error
+/// is the status of a stopped node.
 pub async fn verdict<T: DeserializeOwned>(
     inputs: Inputs,
 ) -> Result<Result<T, Box<StoppedStatus>>, Failure> {
@@ -181,7 +184,7 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
     Ok(status)
 }
 
-/// Why the node cannot write into its data directory, if so.
+/// Returns the error for a data directory that the node cannot write; `None` if it is writable.
 fn unwritable(data_dir: &Path) -> Option<Report> {
     let paths = [data_dir.to_owned(), data_dir.join(MEMBER)];
     paths.iter().find_map(|path| {
@@ -190,7 +193,7 @@ fn unwritable(data_dir: &Path) -> Option<Report> {
     })
 }
 
-/// The full disk of a data directory, if it is full.
+/// Returns the error for a data directory on a full disk; `None` if there is enough space.
 fn full(data_dir: &Path) -> Option<Report> {
     let free = free_bytes(data_dir);
     (free < SPACE_MIN).then(|| {

@@ -17,7 +17,7 @@ pub fn read(file: &Path) -> io::Result<String> {
     }
 }
 
-/// Reports a file that the flag or field `named_by` names.
+/// Returns the error for an unreadable token file. `named_by` is the flag or field that names it.
 pub fn unreadable(file: &Path, why: &io::Error, named_by: &str) -> Report {
     let what = format!("cannot read the token from {}: {why}", file.display());
     Report::usage(what, format!("correct {named_by}"))
