@@ -1,4 +1,4 @@
-//! The forms of the status that only nodes and commands use, beside those of every member.
+//! The status types that only nodes and commands use, and re-exports of those of every member.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -16,17 +16,17 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// The cluster's UID.
     pub uid: String,
-    /// The worst of all that follows.
+    /// The cluster's overall health, which is that of its worst problem.
     pub health: Health,
-    /// The same as a sentence.
+    /// A one-line description of the cluster's health.
     pub summary: String,
-    /// The name of the node that was asked.
+    /// The name of the node that produced this status.
     pub seen_by: String,
-    /// When it was asked.
+    /// When this status was taken.
     pub now: Timestamp,
-    /// The voters.
+    /// The number of voters.
     pub voters: usize,
-    /// The voters that answer, replicate, and can all connect to one another.
+    /// The number of voters that respond, replicate, and can all connect to one another.
     pub voters_up: usize,
     /// How many further voters can fail before the store refuses writes.
     pub tolerates: usize,
@@ -36,22 +36,22 @@ pub struct ClusterStatus {
     pub term: u64,
     /// The name of the raft leader, if there is one.
     pub raft_leader: Option<String>,
-    /// The KAT Leader, if there is one.
+    /// The KAT Leader (the winner of the agents' election, not the raft leader), if there is one.
     pub kat_leader: Option<KatLeader>,
-    /// All members.
+    /// The status of each member.
     pub nodes: Vec<NodeStatus>,
-    /// What is wrong, the worst first.
+    /// The cluster's problems, the worst first.
     pub problems: Vec<Problem>,
 }
 
-/// How far the store of a node has come. Of two nodes, the one with the higher term has the newer
-/// data; with equal terms, the one with the higher index.
+/// A node's last raft log entry and store revision. Of two nodes, the one with the higher term has
+/// the newer data; with equal terms, the one with the higher index (raft paper §5.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Position {
     /// The term of the last entry of the raft log.
     pub term: u64,
-    /// Its index.
+    /// The index of the last entry of the raft log.
     pub index: u64,
     /// The revision of the store.
     pub revision: i64,

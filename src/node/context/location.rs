@@ -1,4 +1,4 @@
-//! [`Location`]: the current address of a running node, and whether the others reach it there.
+//! [`Location`]: the current address of a running node, and whether its peers can reach it there.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::Config;
 
-/// How long the others must fail to reach this node before that is taken as a fact.
+/// How long other nodes must fail to connect to this node before it counts as unreachable.
 const UNREACHED_AFTER: Duration = Duration::from_secs(5);
 
-/// The address of a running node.
+/// The current network address of a running node, and whether its peers can reach it there.
 pub(crate) struct Location {
     config: watch::Sender<Arc<Config>>,
     lost: Mutex<Option<IpAddr>>,
@@ -21,7 +21,7 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// Begins at the address with which the node starts.
+    /// Creates the location from the node's configuration at startup.
     pub(crate) fn new(config: &Config) -> Location {
         Location {
             config: watch::Sender::new(Arc::new(config.clone())),
@@ -30,12 +30,12 @@ impl Location {
         }
     }
 
-    /// Returns the configuration of the start, with the current address.
+    /// Returns the node's startup configuration, updated with its current address.
     pub(crate) fn config(&self) -> Arc<Config> {
         Arc::clone(&self.config.borrow())
     }
 
-    /// Returns a receiver that is notified of each move.
+    /// Returns a receiver that is notified whenever the node's address changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
         self.config.subscribe()
     }
@@ -45,12 +45,13 @@ impl Location {
         self.config().advertised_peer_urls().iter().map(Endpoint::to_string).collect()
     }
 
-    /// Returns the address of the peer listener if this machine does not have it.
+    /// Returns the peer listener's IP address if this machine no longer has that address.
     pub(crate) fn lost(&self) -> Option<IpAddr> {
         *self.lost.lock()
     }
 
-    /// Tells whether other nodes answer this one, and all say that they cannot connect to it.
+    /// Returns whether other nodes respond to this node, but all report that they cannot connect to
+    /// it.
     pub(crate) fn is_unreached(&self) -> bool {
         self.unreached_since.lock().is_some_and(|since| since.elapsed() >= UNREACHED_AFTER)
     }

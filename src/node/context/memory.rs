@@ -1,7 +1,7 @@
-//! [`Memory`]: the findings of a node's periodic tasks, for its status.
+//! [`Memory`]: caches the latest results of a node's periodic tasks, for its status.
 //!
-//! Other members ask for them on the thread that carries the messages of raft: it must not wait for
-//! a disk that does not answer.
+//! Other members request these results on the thread that carries raft messages, and that thread
+//! must not wait for a disk that hangs.
 
 use std::path::PathBuf;
 
@@ -12,38 +12,39 @@ use tokio::time::Instant;
 use super::facts::{AuthorityFacts, Backup, DiskSpace};
 use kat_wire::api::{ClientCertificate, Gauge};
 
-/// The advice for a node whose backups are elsewhere.
+/// The advice for a node that saves its backups elsewhere, because another data directory has
+/// claimed `backupPath`.
 pub(crate) const TAKE_OVER: &str =
     "if this node replaces that one, delete that one, and the hidden .owner files in backupPath";
 
-/// What the periodic tasks of a node have found last.
+/// The latest results of a node's periodic tasks, for its status and metrics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
-    /// The summary of the last status, unless that was OK.
+    /// The summary of the last cluster status; `None` if that status was OK.
     pub(crate) complaint: Option<String>,
-    /// The gauges of the last status.
+    /// The Prometheus gauges from the last cluster status.
     pub(crate) cluster: Vec<Gauge>,
     /// The node on which the cluster was replaced, once that is known.
     pub(crate) replaced_by: Option<String>,
-    /// The disk that holds the store.
+    /// The free space of the disk that holds the store.
     pub(crate) disk: Option<DiskSpace>,
     /// The newest backup of this node.
     pub(crate) backup: Option<Backup>,
-    /// The directory of the backups, if `backupPath` belongs to another data directory.
+    /// The backup directory in use, if `backupPath` belongs to another data directory.
     pub(crate) backups_elsewhere: Option<PathBuf>,
-    /// When a backup last had all that the store has.
+    /// When the newest backup was last known to match the store.
     pub(crate) backed_up: Option<Timestamp>,
     /// The size of the largest snapshot for which the disk has space.
     pub(crate) snapshot_room_bytes: Option<u64>,
     /// When the node's certificate expires.
     pub(crate) certificate_ends: Option<Timestamp>,
-    /// The state of its CA.
+    /// The state of the node's CA: its expiry, renewal and rotation.
     pub(crate) authority: AuthorityFacts,
     /// The newest certificate of each client.
     pub(crate) client_certificates: Vec<ClientCertificate>,
 }
 
-/// What a node remembers.
+/// A running node's start time, and the cached results of its periodic tasks.
 pub(crate) struct Memory {
     started: Instant,
     findings: Mutex<Findings>,
@@ -56,7 +57,7 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Changes what a task has found.
+    /// Updates the cached results of the periodic tasks.
     pub(crate) fn note(&self, change: impl FnOnce(&mut Findings)) {
         change(&mut self.findings.lock());
     }
@@ -65,11 +66,11 @@ impl Memory {
         self.findings.lock().clone()
     }
 
-    /// Returns the findings as gauges. A gauge exists from its first finding on.
+    /// Returns the cached results as Prometheus gauges. A gauge is omitted until it has a value.
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
         let findings = self.findings.lock();
         let mut gauges = findings.cluster.clone();
-        // A CA without an end has a date beyond the largest timestamp.
+        // A CA that never expires has a date beyond the largest timestamp.
         let authority_ends = findings.authority.ends.unwrap_or(Timestamp::MAX);
         let mut add =
             |name, help, value: Option<_>| gauges.extend(value.map(|it| (name, help, it)));

@@ -13,18 +13,18 @@ use kat_server::member::status::Observer;
 use kat_state::EtcdStore;
 use kat_wire::api::{Api, Transport};
 
-/// The running node; cheap to clone.
+/// The state of a running node that its tasks and routes share; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct NodeContext {
-    /// The configuration with which it started.
+    /// The configuration with which the node started.
     pub(crate) config: Arc<Config>,
-    /// Its address, which may change while it runs.
+    /// The node's address, which may change while it runs.
     pub(crate) location: Arc<Location>,
     pub(crate) paths: Arc<Paths>,
     pub(crate) replica: Replica,
     pub(crate) api: Api,
-    /// Whether it was started before its `join` was complete, by a command that does not go on
-    /// with it.
+    /// Whether the node's `join` is incomplete, and the node was started by a command that does not
+    /// resume the join.
     pub(crate) has_unfinished_join: bool,
     /// The connections to other members.
     pub(crate) peers: Transport,
@@ -32,9 +32,9 @@ pub(crate) struct NodeContext {
     pub(crate) state: Arc<EtcdStore>,
     /// The issued and revoked certificates.
     pub(crate) access: Arc<Access>,
-    /// The findings of its tasks.
+    /// The cached results of the node's periodic tasks.
     pub(crate) memory: Arc<super::memory::Memory>,
-    /// The observations of its member.
+    /// Collects the status of this member and of the other members.
     pub(crate) observer: Arc<Observer>,
 }
 
