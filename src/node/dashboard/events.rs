@@ -1,7 +1,7 @@
 //! Reads the newest changes below a prefix.
 //!
-//! The page asks once a second, and says how far it has read. So the node holds nothing for an
-//! open page, and a page that falls behind misses events instead of slowing down the store.
+//! The status page polls once a second, and sends the revision to read from. So the node keeps no
+//! state for an open page, and a page that lags misses events instead of slowing down the store.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -11,13 +11,13 @@ use kat_archive::kubernetes::Object;
 use kat_core::store::{History, KeyRange, Reader, Rejection};
 use kat_proto::ids::Revision;
 
-/// The most revisions that a request looks at. Older ones are missed.
+/// The maximum number of revisions that one request scans. Older events are skipped.
 const REVISIONS_MAX: i64 = 2000;
-/// The most bytes of keys and values that are read at a time, up to the end of a revision.
+/// The limit on the bytes of keys and values in one history read. The last revision is read whole.
 const BYTES_MAX: usize = 1 << 20;
-/// The most events of a response.
+/// The maximum number of events in a response.
 const EVENTS_MAX: usize = 200;
-/// The most characters that are shown of a value.
+/// The maximum number of characters in the preview of a value.
 const PREVIEW_MAX: usize = 120;
 
 /// The events since the previous request, the oldest first.
@@ -39,7 +39,7 @@ struct Event {
     preview: String,
 }
 
-/// Reads the events below a prefix from a revision on; 0 is the next one.
+/// Reads the events below `prefix`, starting at the revision `from`; 0 means the next revision.
 pub(super) fn read(reader: &Reader, prefix: &Bytes, from: i64) -> Result<Events, Rejection> {
     let end = reader.revision() + 1;
     let oldest = (end - REVISIONS_MAX).max(reader.compact_revision() + 1);
@@ -51,8 +51,8 @@ pub(super) fn read(reader: &Reader, prefix: &Bytes, from: i64) -> Result<Events,
             Err(Rejection::Compacted { .. }) => {
                 return Ok(Events { events: Vec::new(), next: end, has_missed: true });
             }
-            // They are too many to read them all. The newest ones count, so at least the older
-            // half is missed; a single revision is always read as a whole.
+            // There are too many events to read. The newest matter most, so skip at least the older
+            // half; a single revision is always read as a whole.
             Ok(History { next, .. }) if next.0 < end => start = next.0.max(start.midpoint(end)),
             history => break history?,
         }

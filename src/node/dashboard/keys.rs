@@ -1,7 +1,7 @@
 //! Lists the keys below a prefix as folders, whose names end with `/`.
 //!
-//! The next entry is the first key behind the previous one, and a folder is skipped as a whole.
-//! So a page of entries costs the same with a hundred keys and with a million.
+//! The next entry is the first key after the previous one, and a folder is skipped as a whole. So a
+//! page of entries costs the same with a hundred keys and with a million.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,27 +13,27 @@ use kat_core::store::{Reader, Rejection};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_server::log::printable;
 
-/// The most entries of a response.
+/// The maximum number of keys and folders in a response.
 const ENTRIES_MAX: usize = 200;
-/// The longest part of a key that is shown in one step. Longer names become folders.
+/// The maximum length of an entry's name, in bytes. A longer name is split into folders.
 const PART_MAX: usize = 256;
-/// How often a request may look at up to 1024 keys. Most of those that a response does not show
-/// are deleted ones before their compaction. The store also looks at all keys of a range to count
-/// them, if a client writes at that moment: that may happen a few times with millions of keys.
+/// How many slices of up to 1024 keys one request may scan. Most scanned keys that a response does
+/// not show are deleted but not compacted yet. If a client writes at that moment, the store also
+/// scans all keys of a range to count them, which may happen a few times with millions of keys.
 const LOOKS_MAX: usize = 8192;
 
-/// The tokens with which nodes join. They are shown to no client of the page.
+/// The key prefix of the join tokens, which the status page never shows.
 const TOKENS: &[u8] = b"/kat/join/";
 
-/// A page of entries.
+/// One page of the keys and folders below a prefix.
 #[derive(Debug, Serialize)]
 pub(super) struct Listing {
     /// The number of keys below the prefix.
     keys: i64,
     entries: Vec<Entry>,
-    /// Where the next page begins, if there is one.
+    /// The hex-encoded key at which the next page begins; `None` on the last page.
     next: Option<String>,
-    /// Whether the request ended early, because too many deleted keys were in its way.
+    /// Whether the listing ended early, because it had to scan too many deleted keys.
     is_cut: bool,
 }
 
@@ -42,13 +42,13 @@ pub(super) struct Listing {
 pub(super) struct Entry {
     /// The key, or the prefix of the folder, in hexadecimal digits.
     id: String,
-    /// The part behind the prefix.
+    /// The part of the key or folder after the listed prefix.
     name: String,
     /// The number of keys in a folder; `None` for a key.
     keys: Option<i64>,
 }
 
-/// Lists the entries below a prefix, from a key on.
+/// Lists the keys and folders below `prefix`, starting at the key `from`.
 pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<Listing, Rejection> {
     let looks = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&looks);
@@ -91,8 +91,8 @@ pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<List
     }
 }
 
-/// The first part of a name, and whether it is a folder. Slashes at its beginning belong to it,
-/// so that `/registry/` is a folder of its own and not one in a folder `/`.
+/// Returns the first path segment of a name, and whether it is a folder. Leading slashes belong to
+/// the segment, so that `/registry/` is one folder, and not a folder inside `/`.
 fn first_part(name: &[u8]) -> (&[u8], bool) {
     let start = name.iter().position(|byte| *byte != b'/').unwrap_or(name.len());
     let end = name[start..].iter().position(|byte| *byte == b'/').map(|at| start + at + 1);
@@ -110,12 +110,12 @@ fn count(reader: &Reader, prefix: &Bytes) -> Result<i64, Rejection> {
     Ok(reader.range(&request)?.count)
 }
 
-/// Whether a key is never shown.
+/// Returns whether a key is under `/kat/join/`, which the status page never shows.
 pub(super) fn is_hidden(key: &[u8]) -> bool {
     key.starts_with(TOKENS)
 }
 
-/// The end of the range of a prefix: the first key behind all that begin with it, or a zero byte
+/// Returns the range end for a prefix: the first key after all keys with the prefix, or a zero byte
 /// if there is none.
 pub(super) fn end_of(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
@@ -126,7 +126,7 @@ pub(super) fn end_of(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// A key as text.
+/// Formats a key for display, escaping control characters and invalid UTF-8.
 pub(super) fn text(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) => printable(text).into_owned(),

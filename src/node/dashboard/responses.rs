@@ -1,4 +1,4 @@
-//! The files of the status page, and the form of its requests and responses.
+//! Serves the static files of the status page, parses its requests, and builds its responses.
 
 use axum::Router;
 use axum::extract::Request;
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use kat_server::errors::Failure;
 
-/// The files of the page: path, content type, contents.
+/// The static files of the status page, each with its URL path, content type and contents.
 const FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     ("/page/page.css", "text/css; charset=utf-8", include_str!("page.css")),
@@ -25,8 +25,8 @@ const FILES: [(&str, &str, &str); 7] = [
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The headers of all responses. The browser loads nothing but the files above, and turns no
-/// text into markup.
+/// The security headers of all responses. They let the browser load only `FILES`, and forbid
+/// turning text into markup.
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -40,7 +40,8 @@ const HEADERS: [(&str, &str); 5] = [
     ("cross-origin-opener-policy", "same-origin"),
 ];
 
-/// The routes of the files. Only the page of a node has the browser for keys.
+/// Returns the routes of the static files. `has_keys` shows the key browser, which only a node's
+/// own page has.
 pub(super) fn files(has_keys: bool) -> Router {
     let mut routes = Router::new();
     for (path, kind, text) in FILES {
@@ -55,7 +56,7 @@ pub(super) fn files(has_keys: bool) -> Router {
     routes
 }
 
-/// Refuses requests that another site has caused, and adds the headers.
+/// Middleware that refuses cross-site requests, except for `/`, and adds the security headers.
 pub(super) async fn protect(request: Request, next: Next) -> Response {
     let site = request.headers().get("sec-fetch-site");
     let is_ours = site.is_none_or(|site| site == "same-origin" || site == "none");
@@ -92,7 +93,7 @@ pub(super) fn malformed() -> Response {
     refuse(StatusCode::BAD_REQUEST, "a parameter is missing or malformed")
 }
 
-/// The parameters of a request: numbers, and bytes as hexadecimal digits.
+/// The URL query parameters of a request: numbers, text, and hex-encoded bytes.
 pub(super) struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {

@@ -21,14 +21,14 @@ use crate::status;
 use kat_core::store::{Reader, Rejection};
 use kat_core::tasks::spawn_blocking;
 
-/// The same as [`refusal`] for the tables, which name keys and clients.
+/// The message that replaces a table which names keys or clients, when [`refusal`] hides the keys.
 const WITHOUT_LOGIN: &str = "This page has no login, and the store needs one. To see this table, \
                              run on this node: kat-agent dashboard";
 
-/// How many requests read the store at a time. Further ones wait.
+/// Limits how many status page requests read the store concurrently. Further requests wait.
 static READS: Semaphore = Semaphore::const_new(2);
 
-/// The status page and what its scripts read.
+/// Returns the routes of a node's status page, and of the data that its scripts read.
 pub(crate) fn routes(local: &NodeContext) -> Router {
     let target = Target::Node(Admin::of(&local.paths.data_dir));
     let guard = middleware::from_fn_with_state(local.clone(), guard);
@@ -105,8 +105,8 @@ async fn read<T: Serialize + Send + 'static>(
     }
 }
 
-/// Why the page shows no keys, if it does not. It has no password, so it shows only what every
-/// user of this machine can read with etcdctl.
+/// Returns why the status page shows no keys; `None` if it may show them. The page has no login, so
+/// it shows only what every user of this machine can read with etcdctl.
 fn refusal(local: &NodeContext) -> Option<&'static str> {
     status::is_private(local).then(|| match local.replica.reader().is_auth_on() {
         true => {
@@ -120,7 +120,7 @@ fn refusal(local: &NodeContext) -> Option<&'static str> {
     })
 }
 
-/// Applies the same rule to the tables.
+/// Middleware that refuses the tables unless every user of this machine can read all keys.
 async fn guard(State(local): State<NodeContext>, request: Request, next: Next) -> Response {
     if !status::is_private(&local) {
         let table = next.run(request).await;

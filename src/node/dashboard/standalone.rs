@@ -1,7 +1,8 @@
-//! The status page of `kat-agent dashboard`, which asks a cluster with the operator's credentials.
+//! The status page of `kat-agent dashboard`, which queries a cluster with the operator's
+//! credentials.
 //!
-//! Every user of this machine can connect to it. So if the command has permissions that they lack,
-//! its answers need a secret, which is in the URL that it prints.
+//! Every user of this machine can connect to the page. So if the command has permissions that those
+//! users lack, its data routes need a secret, which is in the URL that the command prints.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -28,10 +29,12 @@ use kat_wire::api::serve_pages;
 const WITHOUT_SECRET: &str = "This page needs the whole address that the command has printed, \
                               with the part after the #.";
 
-/// Gives the commands of the fixes their endpoints and credentials. It may block.
+/// A callback that adds endpoints and credentials to the etcdctl commands in a status. It may
+/// block.
 type Direct = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
 
-/// Serves the page until `stop`, once the cluster has answered. `on_ready` gets its URL.
+/// Serves the status page until `stop` is cancelled. It starts once the cluster has responded, and
+/// passes the page's URL to `on_ready`.
 pub async fn serve(
     target: Target,
     direct: Direct,
@@ -106,7 +109,8 @@ async fn status(State((target, direct)): State<(Target, Direct)>) -> Response {
     response.await.unwrap_or_else(|why| refuse(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
 }
 
-/// Refuses a name that another site controls, and could point to this machine.
+/// Middleware that refuses any `Host` but localhost or a loopback address, to prevent DNS
+/// rebinding.
 async fn admit(request: Request, next: Next) -> Response {
     let is_served = match request.headers().get_all(HOST).iter().collect::<Vec<_>>()[..] {
         [host] => host.to_str().is_ok_and(is_local),

@@ -15,18 +15,19 @@ use super::responses::{Query, failed, malformed, respond};
 use crate::admin::Target;
 use kat_server::member::status::Asked;
 
-/// The time that a member has for its samples, and for a table.
+/// The timeout for a member's chart samples. `TABLE_WITHIN` is the timeout for a table.
 const SAMPLES_WITHIN: Duration = Duration::from_secs(2);
 const TABLE_WITHIN: Duration = Duration::from_secs(12);
-/// The rows of a table.
+/// The maximum number of rows in the `du` and `top` tables; `history` has twice as many.
 const ROWS_MAX: usize = 15;
 
-/// The route of the charts, which asks this member.
+/// Returns the route for the charts, which gets all members' samples through `target`.
 pub(super) fn of_charts(target: Target) -> Router {
     Router::new().route("/page/members", get(samples)).with_state(target)
 }
 
-/// The routes of the tables. They name keys and clients, so the caller guards them.
+/// Returns the routes of the tables. The tables name keys and clients, so the caller must guard
+/// them.
 pub(super) fn with_names(target: Target) -> Router {
     Router::new()
         .route("/page/du", get(usage))

@@ -10,22 +10,22 @@ use kat_archive::kubernetes::Object;
 use kat_core::store::{Reader, Rejection};
 use kat_proto::etcdserverpb::RangeRequest;
 
-/// The most bytes of a value that are shown.
+/// The maximum number of bytes of a value that the status page shows.
 const VALUE_MAX: usize = 256 << 10;
-/// The most versions that are listed, the newest ones.
+/// The maximum number of a key's versions that are listed. The newest are chosen.
 const VERSIONS_MAX: usize = 100;
 
-/// A key.
+/// The status page's view of one key: its value at a revision, and its versions.
 #[derive(Debug, Serialize)]
 pub(super) struct Key {
     id: String,
     name: String,
-    /// What it held; `None` if it did not exist, or if that is compacted.
+    /// The value at the requested revision; `None` if the key did not exist or that is compacted.
     value: Option<Value>,
     versions: Vec<Version>,
-    /// Whether there are older versions.
+    /// Whether the key has older versions than those in `versions`.
     has_older: bool,
-    /// Older versions than this revision are compacted.
+    /// The compaction revision: older versions are compacted.
     compacted: i64,
 }
 
@@ -34,11 +34,11 @@ struct Value {
     created: i64,
     modified: i64,
     version: i64,
-    /// The id of its lease, or nothing.
+    /// The lease id in hexadecimal; empty if the key has no lease.
     lease: String,
-    /// The length in bytes.
+    /// The length of the whole value, in bytes.
     size: usize,
-    /// The first part in base64: all of it unless it is long.
+    /// The first `VALUE_MAX` bytes of the value, in base64.
     bytes: String,
     object: Option<Object>,
 }
@@ -49,7 +49,7 @@ struct Version {
     deleted: bool,
 }
 
-/// Reads a key at a revision; 0 is the current one.
+/// Reads a key at a revision; 0 means the current revision.
 pub(super) fn read(reader: &Reader, key: &Bytes, revision: i64) -> Result<Key, Rejection> {
     let compacted = reader.compact_revision().max(0);
     // The version before the compaction is what a read at the compaction finds.
