@@ -1,7 +1,8 @@
-//! The copy of a node's record and of its peers that lies with its keys.
+//! Keeps a copy of `kat-state.json` and of the node's peer list in `pki/access.json`.
 //!
-//! A node whose data directory is empty, but that still has its keys, gets both files back from the
-//! copy. It then lacks only its member, and has itself replaced like any node without a raft log.
+//! A node whose data directory is empty, but that still has its `pki/`, restores both files from
+//! the copy. It then lacks only its member, and requests a replacement like any node without a raft
+//! log.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,12 +27,12 @@ struct NodeCopy {
     predecessors: Vec<String>,
 }
 
-/// Brings the copy up to date. A node that is alone or joining has none.
+/// Updates the copy of the node record in `saved`. A sole member or a joining node keeps no copy.
 pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
     let peers = Known::of(replica);
     let is_member = matches!(record.state, State::Initialised | State::Joined);
     let is_needed = is_member && replica.reader().members().len() > 1;
-    // Elections would rewrite the file.
+    // Omit the election key, or every election would rewrite the file.
     let record = Record { election_key: None, ..record };
     let (own, removed) = (replica.identity().member, replica.reader().removed_members());
     let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
@@ -39,8 +40,8 @@ pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
     saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);
 }
 
-/// Writes the files of the node into an empty data directory, if the node is to replace itself.
-/// If it is not, it returns the refusal for a start that has no token.
+/// Restores the node record and the peer list into an empty data directory, if the node may replace
+/// its own member. If it may not, returns the error to report for a start without a token.
 pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, Report> {
     let is_empty = || matches!(inspect(&paths.data_dir), Ok(Contents::Empty));
     let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {
@@ -66,7 +67,7 @@ pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, 
     record.write(&paths.data_dir).map(|()| None)
 }
 
-/// Tells whether the keys serve a member that has replaced that of a record.
+/// Returns whether `pki/` now belongs to a member that has replaced the member of `record`.
 pub(crate) fn is_of_other(paths: &Paths, record: &Record) -> bool {
     read(paths).is_some_and(|copy| copy.predecessors.contains(&record.member_id))
 }

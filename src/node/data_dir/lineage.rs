@@ -24,10 +24,10 @@ use kat_server::member::MEMBER;
 const PREDECESSORS: &str = "predecessors";
 const REPLACED: &str = "replaced";
 
-/// The most bytes that are read of either file: thousands of ids.
+/// The maximum number of bytes read from `predecessors` or `replaced`: enough for thousands of ids.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The ids of the members whose cluster the member of a data directory has replaced.
+/// Returns the ids of the members whose cluster was replaced by a restore into `data_dir`.
 pub(crate) fn predecessors(data_dir: &Path) -> Vec<String> {
     read(data_dir, PREDECESSORS).unwrap_or_default().lines().map(str::to_owned).collect()
 }
@@ -71,7 +71,7 @@ pub(crate) fn check_not_replaced(data_dir: &Path) -> Result<(), Report> {
     replaced_by(data_dir)?.map_or(Ok(()), |by| Err(replaced(&by, data_dir)))
 }
 
-/// Records that the cluster of a data directory was replaced on a node.
+/// Records that this data directory's cluster was replaced on the node named `by`.
 pub(crate) fn record_replacement(data_dir: &Path, by: &str) -> Result<(), Report> {
     write(data_dir, REPLACED, by)
 }

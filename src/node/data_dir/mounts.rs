@@ -1,7 +1,7 @@
 //! Finds out whether a directory belongs on a disk that is not mounted.
 //!
 //! Without its disk, a mount point is an ordinary directory, usually on the root file system. Files
-//! that are written there fill that one, and are hidden when the disk returns.
+//! that are written there fill the root file system, and are hidden when the disk returns.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -25,16 +25,16 @@ pub(crate) struct AbsentMount {
 /// The reason to expect a disk at a path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// This file of the system lists it.
+    /// The given system file, `/etc/fstab` or a systemd mount unit, lists the mount point.
     Listed(PathBuf),
-    /// It was there earlier.
+    /// The node has seen a disk mounted at the path before.
     Seen,
     /// The path is below `/mnt` or `/media`, and the directory does not exist.
     Convention,
 }
 
-/// Returns the mount point above a directory that lacks its disk. `seen` is an earlier result of
-/// [`mount_of`]. No disk is missing at a path that holds the store.
+/// Returns the unmounted mount point that contains `directory`, if any. `seen` is an earlier result
+/// of [`mount_of`]. A mount point that contains `data_dir` never counts as unmounted.
 pub(crate) fn absent_mount(
     directory: &Path,
     data_dir: &Path,

@@ -18,7 +18,7 @@ use kat_server::errors::{Failure, disk};
 use kat_server::member::{NODE_RECORD, PKI, SOCKET};
 use kat_server::process::is_of_service;
 
-/// What a user does who may not use the directories of the system.
+/// The fix that is suggested to a user who may not use the system's directories.
 const BE_ROOT: &str = "run the same command as root, or give the --data-dir of a node of your own";
 
 /// The paths of a node.
@@ -26,17 +26,18 @@ const BE_ROOT: &str = "run the same command as root, or give the --data-dir of a
 pub struct Paths {
     /// The data directory: the store and `kat-state.json`.
     pub data_dir: PathBuf,
-    /// Backups.
+    /// The directory for backups.
     pub backup_path: PathBuf,
-    /// Keys and certificates; by default below the data directory.
+    /// The directory for keys and certificates; by default below the data directory.
     pub pki_dir: PathBuf,
-    /// Volumes.
+    /// The base directory for volumes.
     pub volume_base_path: PathBuf,
     /// The instance id, locks and detached log of this node.
     pub agent_dir: PathBuf,
     /// The admin socket in the data directory, or the link to it that `KAT_SOCKET` asks for.
     pub socket: PathBuf,
-    /// Why the user's directories are used, for `event=xdg_paths`, if they are.
+    /// Why the user's XDG directories are used, logged as `event=xdg_paths`; `None` for the
+    /// system's.
     pub xdg_reason: Option<String>,
 }
 
@@ -47,8 +48,8 @@ struct Defaults {
     backup_path: PathBuf,
     volume_base_path: PathBuf,
     agent_dir: PathBuf,
-    /// Nothing is written there. It still counts for the choice between the system's paths and the
-    /// user's, so that commands find the nodes that earlier releases have placed.
+    /// The system's runtime directory, to which nothing is written. It still affects the choice
+    /// between system and user paths, so that commands find nodes created by earlier releases.
     runtime_dir: Option<PathBuf>,
 }
 
@@ -65,8 +66,8 @@ struct Configured<'a> {
 ///
 /// - `run` uses the system's data directory if it can be read, else the user's if it holds
 ///   a node.
-/// - Other commands use the system's paths if all of them can be written. `init` and `join` do
-///   not pass over the directory of a service, which would make a second cluster there.
+/// - Other commands use the system's paths if all of them can be written. `init` and `join` do not
+///   fall back from a service's directory, which would create a second cluster on the machine.
 ///
 /// # Errors
 /// A configured path cannot be written, there is no directory to use, or it belongs to another
@@ -86,7 +87,7 @@ pub fn choose(
     };
     let system = Defaults::system(&config.node_name, environment);
     let own = Defaults::own(&config.node_name, environment);
-    // A node that exists starts, and can be saved, also while the disk of its backups is lost.
+    // An existing node can start and be saved even while its backup disk is missing.
     if matches!(purpose, Purpose::Init | Purpose::Join) {
         configured.refuse_unwritable()?;
     }
@@ -123,15 +124,15 @@ pub fn choose(
 }
 
 impl Paths {
-    /// Tells whether this machine had a node, also if its data is lost. The node may have had a
-    /// name that only `init` or `join` was given.
+    /// Returns whether this machine has had a node, even if its data is lost. Any node name counts,
+    /// because the name may have been given only to `init` or `join`.
     pub(crate) fn had_node(&self) -> bool {
         let agents = self.agent_dir.parent().unwrap_or(&self.agent_dir);
         fs::read_dir(agents).is_ok_and(|mut found| found.next().is_some())
     }
 
-    /// The same, with the paths that the cluster shares and those that `init` or `join` was given.
-    /// They are known once the data directory is found.
+    /// Returns these paths with the backup, PKI and volume directories that `spec` sets. The node's
+    /// `spec` is known only after the data directory is found.
     pub(crate) fn of_node(&self, spec: &Spec) -> Paths {
         let or = |path: &Option<PathBuf>, found: &PathBuf| path.as_ref().unwrap_or(found).clone();
         Paths {
@@ -142,7 +143,7 @@ impl Paths {
         }
     }
 
-    /// Creates the directories but `agent_dir`, with mode 0700 (that of the socket with 0755).
+    /// Creates all directories except `agent_dir` with mode 0700, and the socket's with mode 0755.
     ///
     /// # Errors
     /// A directory cannot be created.
@@ -156,10 +157,10 @@ impl Paths {
         self.socket.parent().map_or(Ok(()), |parent| create(parent, 0o755))
     }
 
-    /// Creates the directory by which this machine knows later that it had a node.
+    /// Creates `agent_dir`, whose existence later shows that this machine has had a node.
     ///
     /// # Errors
-    /// It cannot be created.
+    /// The directory cannot be created.
     pub fn create_agent_dir(&self) -> Result<(), Failure> {
         create(&self.agent_dir, 0o700)
     }
@@ -170,7 +171,8 @@ fn create(path: &Path, mode: u32) -> Result<(), Failure> {
     created.map_err(|why| not_created(path, &why))
 }
 
-/// Why a directory cannot be created. systemd tries again only if the disk is full.
+/// Returns the error for a directory that cannot be created. systemd restarts the node only if the
+/// disk is full.
 fn not_created(path: &Path, why: &io::Error) -> Failure {
     if matches!(why.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
         return disk("create", path, why).into();
@@ -232,7 +234,7 @@ impl Configured<'_> {
         let or = |path: Option<&Path>, default: PathBuf| path.map_or(default, Path::to_owned);
         let data_dir = or(self.data_dir, defaults.data_dir);
         Paths {
-            // They are those of one node, and several may run on this machine.
+            // These belong to one node, and several nodes may run on this machine.
             pki_dir: or(self.pki_dir, data_dir.join(PKI)),
             socket: self.socket.unwrap_or_else(|| data_dir.join(SOCKET)),
             data_dir,
@@ -274,7 +276,8 @@ impl Configured<'_> {
         unset.into_iter().filter(|(is_unset, _)| *is_unset).find_map(|(_, path)| unwritable(path?))
     }
 
-    /// Finds the data directory for `run`: returns why it is the user's, if it is.
+    /// Chooses the data directory for `run`. Returns the reason to use the user's paths; `None` to
+    /// use the system's.
     fn find_node(
         &self,
         system: &Defaults,

@@ -1,4 +1,4 @@
-//! [`Place`]: the data directory that a command means, and what it holds.
+//! [`Place`]: the data directory that a command operates on, with its configuration and contents.
 
 use std::fs;
 use std::path::Path;
@@ -13,14 +13,15 @@ use kat_server::errors::Failure;
 
 /// A data directory, found as `kat-agent run` finds it.
 pub struct Place {
-    /// The configuration of its node, if it holds one.
+    /// The configuration, including the stored values of the directory's node if there is one.
     pub config: Config,
     pub paths: Paths,
     pub(crate) contents: Contents,
 }
 
 impl Place {
-    /// Returns the client of the node, and refuses a directory without a node.
+    /// Returns the admin socket client of the directory's node. Fails if the directory holds no
+    /// node.
     pub fn node(&self) -> Result<Admin, Failure> {
         self.contents.node(&self.paths.data_dir)?;
         Ok(Admin::of(&self.paths.data_dir))
@@ -47,7 +48,7 @@ pub fn of(inputs: Inputs) -> Result<Place, Failure> {
     Ok(Place { paths: paths.of_node(&config.spec), config, contents })
 }
 
-/// Returns the client of the node in the data directory that a command means.
+/// Returns the admin socket client for the data directory that `inputs` select.
 pub fn local_node(inputs: Inputs) -> Result<Admin, Failure> {
     Ok(Admin::of(&of(inputs)?.paths.data_dir))
 }

@@ -13,7 +13,7 @@ use kat_wire::api::Exclusion;
 pub(crate) fn check_state(record: &Record, data_dir: &Path) -> Result<(), Report> {
     match record.state {
         State::InitRequested | State::Initialised | State::Joined => Ok(()),
-        // The cluster may need its vote already, and then `join` finds no quorum to go on.
+        // The cluster may need this node's vote already, and `join` would then find no quorum.
         State::JoinInProgress if member_exists(data_dir)? => Ok(()),
         State::InitInProgress => Err(unfinished(data_dir)),
         State::JoinInProgress | State::JoinRequested => Err(joining(data_dir)),
@@ -21,7 +21,7 @@ pub(crate) fn check_state(record: &Record, data_dir: &Path) -> Result<(), Report
     }
 }
 
-/// The directory holds no node.
+/// Returns the error for a data directory that holds no node.
 pub(crate) fn no_cluster(data_dir: &Path) -> Report {
     let what = format!("there is no cluster in {}", data_dir.display());
     let dir = quoted(data_dir);
@@ -33,7 +33,7 @@ pub(crate) fn no_cluster(data_dir: &Path) -> Report {
     Kind::NO_CLUSTER.report(what, fix).because("run never makes a cluster; init does")
 }
 
-/// The data directory is empty, and this machine had a node.
+/// Returns the error for an empty data directory on a machine that has had a node.
 pub(crate) fn lost_data(paths: &Paths) -> Report {
     let what = format!("{} is empty, but this machine had a node", paths.data_dir.display());
     let dir = quoted(&paths.data_dir);
@@ -46,7 +46,7 @@ pub(crate) fn lost_data(paths: &Paths) -> Report {
     Kind::NO_CLUSTER.report(what, fix).because(format!("{} is not empty", agents.display()))
 }
 
-/// The data directory is empty, and the keys of its node are left.
+/// Returns the error for an empty data directory whose node's keys still exist.
 pub(crate) fn not_replaced(record: &Record, data_dir: &Path) -> Report {
     let Record { cluster_name, node_name, .. } = record;
     let dir = data_dir.display();
@@ -59,7 +59,7 @@ pub(crate) fn not_replaced(record: &Record, data_dir: &Path) -> Report {
     Kind::NO_CLUSTER.report(what, fix)
 }
 
-/// The directory holds a cluster that `init` has not completed.
+/// Returns the error for a data directory in which `init` has not completed.
 pub(crate) fn unfinished(data_dir: &Path) -> Report {
     let what = format!("the cluster in {} is only partly initialized", data_dir.display());
     let dir = quoted(data_dir);
@@ -69,7 +69,7 @@ pub(crate) fn unfinished(data_dir: &Path) -> Report {
     Kind::UNFINISHED.report(what, fix).because("run never makes a cluster")
 }
 
-/// The directory holds the store of a drop-in etcd.
+/// Returns the error for a data directory that holds the store of a drop-in etcd.
 pub(crate) fn etcd_store(data_dir: &Path) -> Report {
     let what = format!("{} holds the store of a drop-in etcd", data_dir.display());
     let dir = quoted(data_dir);
@@ -81,14 +81,14 @@ pub(crate) fn etcd_store(data_dir: &Path) -> Report {
     Kind::ETCD_STORE.report(what, fix).because("there is member/ but no kat-state.json")
 }
 
-/// The directory contains unrelated files.
+/// Returns the error for a data directory that contains unrelated files.
 pub(crate) fn foreign_files(data_dir: &Path, names: &[String]) -> Report {
     let what = format!("{} contains unrelated files", data_dir.display());
     let fix = "name another --data-dir, or move the files away";
     Kind::FOREIGN_FILES.report(what, fix).because(names.join(", "))
 }
 
-/// The directory belongs to a node that has not completed `join`.
+/// Returns the error for a data directory whose node has not completed `join`.
 pub(crate) fn joining(data_dir: &Path) -> Report {
     let what = format!("{} belongs to a node that is joining a cluster", data_dir.display());
     let dir = quoted(data_dir);
@@ -99,7 +99,7 @@ pub(crate) fn joining(data_dir: &Path) -> Report {
     Kind::JOINING.report(what, fix).because("a join that is not finished never makes a cluster")
 }
 
-/// The same for a node that has received the store, and has no vote yet.
+/// Returns the error for a joining node that has received its snapshot, but is not a voter yet.
 pub(crate) fn without_vote(data_dir: &Path) -> Report {
     let report = joining(data_dir);
     let dir = quoted(data_dir);
@@ -107,7 +107,7 @@ pub(crate) fn without_vote(data_dir: &Path) -> Report {
     Report { fix: format!("{}\n{recover}", report.fix), ..report }
 }
 
-/// The directory belongs to a node that was removed from its cluster.
+/// Returns the error for a data directory whose node was removed from its cluster.
 pub(crate) fn removed(record: &Record, data_dir: &Path) -> Report {
     let Record { cluster_name, node_name, .. } = record;
     let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
@@ -121,7 +121,8 @@ pub(crate) fn removed(record: &Record, data_dir: &Path) -> Report {
     Kind::REMOVED.report(what, fix).because("a removed member never makes a cluster of its own")
 }
 
-/// The cluster of this node was replaced on another one, by `recover` or `snapshot restore`.
+/// Returns the error for a node whose cluster was replaced on the node `by`, through `recover` or
+/// `snapshot restore`.
 pub(crate) fn replaced(by: &str, data_dir: &Path) -> Report {
     let what = format!("the cluster of this node was replaced: {by} was recovered or restored");
     let dir = quoted(data_dir);
@@ -136,7 +137,7 @@ pub(crate) fn replaced(by: &str, data_dir: &Path) -> Report {
     Kind::REPLACED.report(what, fix).because(why)
 }
 
-/// The other members refuse the data directory of this node.
+/// Returns the error for a node whose data directory the other members refuse.
 pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
     let fix = match why {
         Exclusion::Copied => "do not start this copy again; for one more node, run   kat-agent \
@@ -152,7 +153,7 @@ pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
     report.because(why.reason())
 }
 
-/// The record of a node is damaged or missing, while its store may be intact.
+/// Returns the error for a damaged or missing `kat-state.json`. The store may be intact.
 pub(crate) fn bad_record(data_dir: &Path, has_copy: bool) -> Report {
     let [path, copy] = [NODE_RECORD, RECORD_COPY].map(|name| data_dir.join(name));
     let dir = quoted(data_dir);
@@ -169,7 +170,7 @@ pub(crate) fn bad_record(data_dir: &Path, has_copy: bool) -> Report {
     Kind::BAD_RECORD.report(what, fix)
 }
 
-/// Adds to the report of a damaged store how its node comes back.
+/// Adds the repair instructions to the error for a damaged store. Other errors are unchanged.
 pub(crate) fn with_repair(report: Report, data_dir: &Path) -> Report {
     match report.is_damage() {
         true => Report { fix: format!("nothing was changed; {}", repair(data_dir)), ..report },
@@ -177,7 +178,8 @@ pub(crate) fn with_repair(report: Report, data_dir: &Path) -> Report {
     }
 }
 
-/// How a node gets its data back. `join` sets a damaged store aside, and so does `restore`.
+/// Returns the instructions for getting a node's data back. `join` and `restore` both move a
+/// damaged store aside.
 pub(crate) fn repair(data_dir: &Path) -> String {
     let dir = quoted(data_dir);
     format!(

@@ -1,7 +1,7 @@
-//! Adds what `kat-state.json` has to the configuration, for commands beside a node.
+//! Merges `kat-state.json` into the configuration, for commands that run on a node's machine.
 //!
-//! `init` was given flags and a file that later commands do not have. They read the values
-//! from the record of the node instead.
+//! `init` was given flags and a file that later commands do not have. Those commands read the
+//! values from `kat-state.json` instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
@@ -14,8 +14,8 @@ use kat_server::config::{Inputs, Purpose, Stored, load};
 use kat_server::errors::Failure;
 use kat_server::process::start_command as start;
 
-/// Adds the record of the node in the data directory, if there is one, with the newest
-/// configuration of its cluster.
+/// Adds the values in the data directory's `kat-state.json`, if it exists, to `inputs`. It uses the
+/// newest cluster configuration that the node knows.
 ///
 /// # Errors
 /// The configuration is wrong.
@@ -34,7 +34,7 @@ fn with_record(inputs: Inputs, change: fn(Record) -> Record) -> Result<Inputs, F
     Ok(recall(inputs, &change(*record)))
 }
 
-/// Adds the record of a node.
+/// Adds the values of a node record (`kat-state.json`) to the configuration inputs.
 pub(crate) fn recall(inputs: Inputs, record: &Record) -> Inputs {
     Inputs {
         stored: Some(Stored {

@@ -1,10 +1,10 @@
-//! `kat-state.json`: the record of a node, which it needs before its store runs.
+//! `kat-state.json`: the node record, which holds what a node needs before its store runs.
 //!
-//! The file lies in the data directory, so that it moves with the store. Each change
-//! replaces it by a rename and is synced before the step that it allows begins. A second file has
-//! the same text: if the first one is damaged, the operator copies it back. A checksum shows that,
-//! because a node takes its identity from here: one flipped bit can leave valid JSON.
-//! Deliberately not here: what `init` and `run` do in each state.
+//! The file is in the data directory, so that it moves with the store. Each change replaces it by a
+//! rename, and is synced before the step that it allows begins. A second file has the same text: if
+//! the first one is damaged, the operator copies it back. A checksum detects damage, because a node
+//! takes its identity from the record, and one flipped bit can leave valid JSON. Deliberately not
+//! here: what `init` and `run` do in each state.
 
 use std::fs;
 use std::io;
@@ -28,14 +28,14 @@ use kat_server::member::{
 use kat_server::process::may_block;
 use kat_wire::api::Exclusion;
 
-/// The next version of the file, until it is renamed.
+/// The temporary file to which a new `kat-state.json` is written before the rename.
 const NEW_RECORD: &str = "kat-state.json.new";
 
-/// What stands between the fields of a record and their checksum, which is the last field. Files
-/// of earlier versions have none.
+/// The text between the fields of `kat-state.json` and the checksum's value, which comes last.
+/// Files of earlier versions have no checksum.
 const CHECKSUM: &str = ",\n  \"checksum\": \"";
 
-/// How many foreign files an error names.
+/// The maximum number of unrelated files in a data directory that an error lists.
 const FOREIGN_MAX: usize = 5;
 
 /// The state of the node in a data directory.
@@ -72,7 +72,7 @@ pub(crate) enum Step {
     Lock,
     /// The member is created.
     Store,
-    /// The keys of the cluster are in the store.
+    /// The cluster's UID, name and configuration are in the store.
     Keys,
     /// The node takes part in the election.
     Ready,
@@ -82,25 +82,26 @@ pub(crate) enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct HeldKey {
-    /// The key.
+    /// The election key in the store.
     pub(crate) key: String,
-    /// The revision at which it was created.
+    /// The revision at which the election key was created.
     pub(crate) create_revision: i64,
     /// When the node was elected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) since: Option<Timestamp>,
 }
 
-/// The node that a directory had before its last `join` began. It comes back if the `join` is
-/// undone.
+/// The node that a data directory held before its last `join` began. That node is restored if the
+/// `join` is undone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Earlier {
     pub(crate) record: Box<Record>,
-    /// The directory in which its store waits, below the data directory, if it has one.
+    /// The subdirectory of the data directory to which the earlier store was moved, if there was
+    /// one.
     pub(crate) store: Option<String>,
 }
 
-/// The content of the file.
+/// The node record, `kat-state.json`: the node's identity, state and last known configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Record {
@@ -108,9 +109,9 @@ pub(crate) struct Record {
     pub(crate) state: State,
     /// The last completed step of `init`.
     pub(crate) step: Step,
-    /// `metadata.name`.
+    /// The cluster's name, from `metadata.name` in the configuration.
     pub(crate) cluster_name: String,
-    /// `/kat/config/cluster_uid`.
+    /// The cluster's UID, from the key `/kat/config/cluster_uid`.
     pub(crate) uid: String,
     /// The member's id, as etcd prints it; empty before the member is created.
     #[serde(default)]
@@ -122,25 +123,25 @@ pub(crate) struct Record {
     /// A newer configuration in the store, which is tried at the next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) newer_config: Option<String>,
-    /// The fields of this node that were given to `init`.
+    /// The node-specific configuration fields that were given to `init`.
     #[serde(default)]
     pub(crate) remembered: Map<String, Value>,
     /// The address at which other nodes reached this one when it last ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<IpAddr>,
-    /// How many members the cluster had when this one last ran; 0 if that is not known.
+    /// The number of members when this node last ran; 0 if it is not known.
     #[serde(default)]
     pub(crate) members: usize,
-    /// The offset of every port.
+    /// The value of `--port-offset`, which is added to every port.
     #[serde(default)]
     pub(crate) port_offset: u16,
-    /// The election key of this node, if it leads.
+    /// This node's election key, if it is the KAT Leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) election_key: Option<HeldKey>,
     /// The node before the `join` that is in progress, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier: Option<Earlier>,
-    /// Why the other members have refused this one when it last ran, if they have.
+    /// Why the other members refused this member when it last ran; `None` if they did not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) refused: Option<Exclusion>,
 }
@@ -155,13 +156,13 @@ impl Record {
 /// What a data directory holds.
 #[derive(Debug)]
 pub(crate) enum Contents {
-    /// It is empty or does not exist.
+    /// The directory is empty or does not exist.
     Empty,
-    /// The record of a node.
+    /// The directory holds a node, with the given `kat-state.json`.
     Node(Box<Record>),
-    /// A member without a record: the store of a drop-in etcd.
+    /// The directory holds a member without `kat-state.json`: the store of a drop-in etcd.
     EtcdStore,
-    /// Other files; the names of the first few.
+    /// The directory holds unrelated files. The field has the names of the first few.
     ForeignFiles(Vec<String>),
 }
 
@@ -219,7 +220,7 @@ fn read(data_dir: &Path) -> Result<Record, Report> {
     })
 }
 
-/// Reads one of the two files. The inner error says how it is damaged.
+/// Reads `kat-state.json` or its copy. The inner error says how the file is damaged.
 fn parse(path: &Path) -> Result<Result<Record, String>, Report> {
     match small_file::read(path, CONFIG_BYTES_MAX) {
         Ok(text) => Ok(decode(&text)),
@@ -252,7 +253,7 @@ impl Record {
         format!("{fields}{CHECKSUM}{}\"\n}}\n", checksum(fields))
     }
 
-    /// Replaces the file and its copy. The new ones are synced when this returns.
+    /// Replaces `kat-state.json` and its copy. Both files are synced when this returns.
     pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
         let new = data_dir.join(NEW_RECORD);
         let text = self.encode();
