@@ -1,8 +1,8 @@
-//! Removes learners that were added and never came.
+//! Removes learners that were added but never connected.
 //!
-//! A node that joins connects as soon as it has received the store. If it dies before that, and
-//! its `join` is never repeated, its place in the list of members would stay. Members that were
-//! there once are never removed automatically.
+//! A joining node connects as soon as it has received its snapshot. If it dies before that, and its
+//! `join` is never repeated, its entry would stay in the member list. A member that has connected
+//! once is never removed automatically.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::context::node::NodeContext;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
-/// How long a learner may take to connect for the first time, while it receives nothing.
+/// How long a new learner may take to connect for the first time, while no snapshot is sent to it.
 const PATIENCE: Duration = Duration::from_secs(600);
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// When this raft leader has first seen a learner; `None` once it has connected.
+/// When this raft leader first saw each new learner, by member id; `None` once it has connected.
 type Learners = BTreeMap<u64, Option<Instant>>;
 
 /// Removes absent learners while this member is the raft leader. It never returns.
@@ -35,7 +35,7 @@ pub(crate) async fn run(local: NodeContext) {
         // A learner with a name has run before.
         let members = local.replica.reader().members().into_iter();
         let new = members.filter(|member| member.is_learner && member.name.is_empty());
-        // A transfer may take hours. If it breaks off, the time of the learner begins anew.
+        // A snapshot transfer may take hours. If it breaks off, the learner's timeout restarts.
         let new = new.filter(|member| !local.peers.sends_store_to(MemberId(member.id)));
         let new = new.map(|member| (member.id, is_up(&local.replica, &local.peers, member.id)));
         for id in absent(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
@@ -53,7 +53,8 @@ pub(crate) async fn run(local: NodeContext) {
     }
 }
 
-/// The learners that have not connected in time; `new` says of each whether it is connected.
+/// Returns the ids of the learners that have not connected in time. `new` has each new learner's
+/// id, and whether it is connected.
 fn absent(seen: &mut Learners, new: &[(u64, bool)], now: Instant) -> Vec<u64> {
     seen.retain(|id, _| new.iter().any(|(known, _)| known == id));
     let mut absent = Vec::new();

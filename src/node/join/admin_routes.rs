@@ -15,16 +15,16 @@ use crate::admin::{Answer, post_json};
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 
-/// Which member to remove.
+/// The request of `kat-agent member remove`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RemovalWish {
-    /// Its name or its id.
+    /// The name or the id of the member to remove.
     pub(crate) member: String,
-    /// Whether only the result is wanted.
+    /// Whether this is a dry run, which reports the result without removing the member.
     pub(crate) is_plan: bool,
 }
 
-/// The routes.
+/// Returns the admin socket routes of the `token` and `member` commands.
 pub(crate) fn routes() -> Router<NodeContext> {
     let delete = async |local, id: String| admission::delete_token(&local, &id).await;
     let remove = async |local, wish: RemovalWish| remove(&local, &wish.member, wish.is_plan).await;

@@ -1,7 +1,7 @@
-//! Decides whether a new node may join, and changes the members for it.
+//! Decides whether a new node may join, and makes the membership changes for it.
 //!
-//! Each request may come again: the node repeats it if it has not received the answer. The row
-//! of the token says how far the node has come.
+//! Each request is idempotent, because the node repeats it if the response is lost. The token's row
+//! in the store records the progress of the join.
 
 use std::time::Duration;
 
@@ -23,27 +23,28 @@ use kat_proto::kat::log::{MemberAdd, MemberRemove, MemberUpdate};
 use kat_server::errors::{Kind, Report};
 use kat_server::process::START;
 
-/// How many nodes may be joining at the same time. The raft leader sends the store to each.
+/// The maximum number of learners, which limits concurrent joins. The raft leader sends a snapshot
+/// to each.
 const LEARNERS_MAX: u32 = 8;
 
-/// How often a voter without a connection is looked at again: connections of a member that has
-/// just started are new.
+/// How many times a disconnected voter is checked before a join is refused. A member that has just
+/// started may still be connecting.
 const LOOKS: u32 = 12;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Finds the token that a node shows.
+/// Finds and verifies the token that a node presents. Returns its row and the row's revision.
 async fn find(local: &NodeContext, who: &Credentials) -> Result<(Row, Revision), Report> {
     let secret = sealed(local, &who.secret)?;
     tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
 }
 
-/// What the row of a token has the hash of. It includes the key of the CA, so that a snapshot of
-/// another cluster that an operator restores brings no tokens along.
+/// Appends the CA's private key to a token secret; the store keeps the hash of the result. The
+/// tokens in a restored snapshot of another cluster are therefore invalid.
 pub(super) fn sealed(local: &NodeContext, secret: &str) -> Result<String, Report> {
     Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.authority_key()?))
 }
 
-/// Answers a node that asks whether it may join. Nothing is changed.
+/// Checks whether a node may join, and returns what it needs to prepare. Changes nothing.
 pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Offer, Report> {
     let (row, _) = find(local, &question.credentials).await?;
     let replaced = may_join(local, question, &row).await?;
@@ -109,7 +110,8 @@ pub(super) async fn add(
     })
 }
 
-/// Tells a node that joins how far the cluster is.
+/// Returns the commit index and the number of voters to a joining node, and whether its join is
+/// complete.
 pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
     let (row, _) = find(local, who).await?;
     let is_voter = member_of(local, &row).is_some_and(|member| !member.is_learner);
@@ -120,8 +122,8 @@ pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<S
     })
 }
 
-/// Lets a node that has caught up vote, in the place of a dead one of the same name. A node
-/// whose token is for a learner stays one.
+/// Promotes a learner that has caught up, after removing a dead member of the same name. A node
+/// with a learner token stays a learner.
 pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
     let (row, version) = find(local, who).await?;
     let member = member_of(local, &row).ok_or_else(removed_meanwhile)?;
@@ -169,8 +171,8 @@ pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<Sta
     Ok(now)
 }
 
-/// Deletes a token; tells whether there was one. A node that is joining with it is removed:
-/// without the token it could neither complete the join nor undo it.
+/// Deletes a token, and returns whether it existed. A node that is joining with the token is
+/// removed: without the token it could neither complete the join nor undo it.
 pub(super) async fn delete_token(local: &NodeContext, id: &str) -> Result<bool, Report> {
     if let Some((row, _)) = tokens::read(&*local.state, id).await?
         && !row.is_spent
@@ -194,7 +196,7 @@ fn members(local: &NodeContext) -> Vec<Member> {
     local.replica.reader().members()
 }
 
-/// The member that a token has brought into the cluster.
+/// Returns the member that was added with a token, if it is still in the member list.
 fn member_of(local: &NodeContext, row: &Row) -> Option<Member> {
     let id = row.holder.as_ref()?.member;
     members(local).into_iter().find(|member| member.id == id)
@@ -205,8 +207,8 @@ pub(super) fn removed_meanwhile() -> Report {
     Kind::TOKEN.report(what, "run the same command again")
 }
 
-/// Refuses a node whose name is in use, or that comes while a voter is down. Returns the dead
-/// node that it replaces, if there is one.
+/// Refuses a node whose name is in use, or that joins while a voter is down. Returns the dead
+/// member that the node replaces, if any.
 async fn may_join(
     local: &NodeContext,
     question: &Question,
@@ -253,7 +255,7 @@ async fn may_join(
     }
 }
 
-/// The other member with the name of a node. If it is alive, the name is refused.
+/// Returns the member named `node`, other than `own`, if it is down. Fails if that member is up.
 fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
     let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
     match found {
@@ -266,8 +268,8 @@ fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>,
     }
 }
 
-/// Removes learners that an earlier attempt has left behind. Returns the member whose peer URLs
-/// the new one may have, or 0.
+/// Removes learners that an earlier join attempt has left. Returns the id of the replaced member,
+/// whose peer URLs the new member may reuse, or 0.
 async fn make_way(
     local: &NodeContext,
     question: &Question,

@@ -1,4 +1,4 @@
-//! The names and keys of the nodes that tokens have admitted, for the revocation of others.
+//! Lists the names and keys of the nodes that joined with a token, which a revocation must spare.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! [`Joining`]: the second half of `kat-agent join`, while the member of the new node runs.
 //!
-//! The node is a learner. It receives the store, follows the log, and becomes a voter once it
+//! The node is a learner. It receives a snapshot, replicates the log, and becomes a voter once it
 //! keeps up. Until then an error or a signal undoes the membership.
 
 use std::convert::Infallible;
@@ -20,29 +20,29 @@ use kat_server::errors::{Kind, Report};
 use kat_server::member::{Member, cannot_catch_up};
 use kat_server::process::Stop;
 
-/// How many entries of the log a learner may lack, and for how long, to become a voter.
+/// A learner is promoted once its lag, in log entries, has stayed below this for `STEADY_FOR`.
 const LAG_MAX: u64 = 100;
 const STEADY_FOR: Duration = Duration::from_secs(3);
-/// How often the progress is looked at.
+/// How often the joining node checks its progress.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long the raft leader, or the node that helps, may be silent.
+/// How long a joining node waits for a raft leader to connect, or for a response on a join port.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// What the operator is told while a node joins.
+/// A progress message for the operator while a node joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinProgress {
-    /// A step is complete, and took so long.
+    /// A step is complete. The fields are its description and its duration.
     Done(String, Duration),
-    /// A step goes on. The next news replaces this one.
+    /// A step is in progress. The next message replaces this one.
     Progress(String),
     /// Something that the operator should know.
     Note(String),
 }
 
-/// Tells the operator.
+/// The callback that shows a join's progress messages to the operator.
 pub type OnJoinProgress = Arc<dyn Fn(JoinProgress) + Send + Sync>;
 
-/// A node that has asked the cluster to become a member.
+/// A join in progress: the node has asked the cluster to add it, and has not finished catching up.
 pub(crate) struct Joining {
     pub(crate) client: JoinClient,
     pub(crate) credentials: Credentials,
@@ -59,13 +59,13 @@ pub(crate) enum End {
     Complete,
     /// The cluster has the members that it had before.
     Undone,
-    /// The node may still be a learner, and the same command goes on.
+    /// The node may still be a learner. Running the same command again resumes the join.
     Interrupted,
 }
 
 impl Joining {
-    /// Follows the cluster until the join is complete. An error means that it is undone, or says
-    /// why it is not.
+    /// Catches up with the cluster, and completes the join. After an error the join is rolled back,
+    /// or the error says why the rollback failed.
     pub(crate) async fn finish(
         &self,
         member: &Member,
@@ -88,7 +88,7 @@ impl Joining {
             report = cannot_catch_up(member.peers()) => Err(report),
             () = stop.token.cancelled() => Err(interrupted(stop)),
         };
-        // The others may count on a voter, even if the answer was lost that it is one.
+        // The cluster may rely on this voter, even if the response to its promotion was lost.
         let is_voter = member.replica().reader().voters().contains(&member.id());
         match outcome {
             Err(report) if !is_voter => self.undo(report, is_member).await.map_or(Ok(()), Err),
@@ -99,8 +99,9 @@ impl Joining {
         }
     }
 
-    /// Undoes the membership after an error. `is_member` tells whether the cluster has added the
-    /// node, as far as this node knows. Returns nothing if the node has become a voter.
+    /// Undoes the membership after an error. `is_member` is whether the cluster has added the node,
+    /// as far as this node knows. Returns the error to report; `None` if the join completed after
+    /// all.
     pub(crate) async fn undo(&self, report: Report, is_member: bool) -> Option<Report> {
         let unchanged = "the cluster has the members that it had before";
         let undone = self.client.post::<Standing>("/join/cancel", &self.credentials).await;
@@ -163,7 +164,7 @@ impl Joining {
         (self.news)(JoinProgress::Done(what.to_owned(), begin.elapsed()));
     }
 
-    /// Shows how much of the store has arrived. Returns only if no member connects.
+    /// Reports the progress of the snapshot transfer. Returns an error only if no member connects.
     async fn watch_arrival(&self, member: &Member, config: &Config) -> Result<Infallible, Report> {
         let begin = Instant::now();
         let mut first = None;
@@ -190,7 +191,7 @@ impl Joining {
         }
     }
 
-    /// Returns once this member has had nearly all of the log for a while.
+    /// Returns once this member has lagged by fewer than `LAG_MAX` entries for `STEADY_FOR`.
     async fn catch_up(&self, member: &Member) -> Result<(), Report> {
         let (mut heard, mut near) = (Instant::now(), None);
         loop {
@@ -218,7 +219,7 @@ impl Joining {
     }
 }
 
-/// The progress of a transfer, of which `recent` bytes took `time`.
+/// Formats the progress of a snapshot transfer, in bytes. The rate is `recent` bytes per `time`.
 fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
     let text = format!("Receiving a snapshot {}/{}", units::size(arrived), units::size(size));
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -229,7 +230,7 @@ fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
     }
 }
 
-/// A join that the operator has ended.
+/// Returns the error for a join that a signal has interrupted.
 pub(crate) fn interrupted(stop: &Stop) -> Report {
     let report = Kind::INTERRUPTED.report("the join was interrupted", "run the same command again");
     let signal = stop.signal().and_then(|signal| u8::try_from(signal).ok());

@@ -1,4 +1,4 @@
-//! Changes of the members, and whether the cluster would survive them.
+//! Proposes membership changes, and checks whether the cluster would keep its quorum.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::Transport;
 
-/// How long a change may take. Without a quorum it would take for ever.
+/// The timeout for a membership change, which would wait forever without a quorum.
 const CHANGE_WITHIN: Duration = Duration::from_secs(15);
 
-/// Changes the members, as the agent: users and roles of the store do not apply.
+/// Proposes a membership change as the agent, so the store's users and roles do not apply.
 pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Report> {
     await_change(replica.change_members(&Caller::agent(), request)).await
 }
@@ -38,8 +38,8 @@ async fn await_change(change: impl Future<Output = Outcome>) -> Result<(), Repor
     }
 }
 
-/// Removes a member, unless the voters differ from those in `seen`, on which the caller has
-/// decided.
+/// Removes a member, unless the voters have changed since the caller checked the member list
+/// `seen`.
 pub(super) async fn remove_member(
     replica: &Replica,
     member: u64,
@@ -84,8 +84,8 @@ pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
     members.filter(|member| !is_up(replica, peers, member.id)).collect()
 }
 
-/// The voters that `status` does not count, apart from those `known` to be down. One that loses its
-/// connections during the checks is among them.
+/// Returns the voters that `status` does not count towards the quorum, except those `known` to be
+/// down. This includes a voter that disconnects during the checks.
 pub(super) async fn voters_stuck(
     local: &NodeContext,
     known: &[Member],
@@ -106,12 +106,12 @@ pub(super) fn refuse_for_stuck(change: &str, stuck: &Member, otherwise: &str) ->
     Kind::UNSAFE.report(what, fix).because("the members were not changed")
 }
 
-/// Whether this member reaches another one, or is it.
+/// Returns whether the member `id` is this member, or is connected to it.
 pub(super) fn is_up(replica: &Replica, peers: &Transport, id: u64) -> bool {
     id == replica.identity().member.0 || peers.active_since(MemberId(id)).is_some()
 }
 
-/// How a member is called in a text.
+/// Returns a member's name for messages, or its id if it has no name.
 pub(super) fn name(member: &Member) -> String {
     match member.name.as_str() {
         "" => format!("member {:x}", member.id),
@@ -119,7 +119,7 @@ pub(super) fn name(member: &Member) -> String {
     }
 }
 
-/// Some voters, and how many of them are up.
+/// The number of voters in a cluster, and how many of them are up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Voters {
     pub(super) total: usize,
@@ -127,7 +127,7 @@ pub(super) struct Voters {
 }
 
 impl Voters {
-    /// Those of the cluster as it is now.
+    /// Counts the cluster's current voters, and those that this member can reach.
     pub(super) fn now(replica: &Replica, peers: &Transport) -> Voters {
         let total = replica.reader().voters().len();
         Voters { total, up: total - voters_down(replica, peers).len().min(total) }

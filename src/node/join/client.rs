@@ -17,19 +17,19 @@ use kat_server::errors::{Kind, Report};
 use kat_server::process::AwaitedAnswer;
 use kat_wire::api::{AgentClient, ClientTls};
 
-/// How long a node of the cluster may take to answer. A change of members needs a quorum.
+/// The timeout for a join request. It is long because a membership change needs a quorum.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// The same for the first answer.
+/// The timeout for the first request of a join, which fetches the CA certificate.
 const GREET_WITHIN: Duration = Duration::from_secs(5);
 
-/// The connections to nodes of the cluster, whose certificates must be from the right CA.
+/// A joining node's client for the cluster's join ports. It trusts only the cluster's CA.
 pub(crate) struct JoinClient {
-    /// Where the nodes are; the one that has answered last comes first.
+    /// The URLs of the join ports, beginning with the one that responded last.
     urls: Mutex<Vec<String>>,
     client: AgentClient,
 }
 
-/// Asks for the certificate of the CA. It is not trusted yet, and nothing secret is sent.
+/// Fetches the cluster's CA certificate. The server is not verified yet, so no secret is sent.
 pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
     let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
     let url_text = url.to_string();
@@ -49,7 +49,7 @@ impl JoinClient {
         Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: AgentClient::new(tls) })
     }
 
-    /// Adds nodes, which are asked if the others do not answer.
+    /// Adds fallback nodes, which are tried if the known nodes do not respond.
     pub(crate) fn also_ask(&self, nodes: impl IntoIterator<Item = Endpoint>) {
         let mut urls = self.urls.lock();
         for url in nodes.into_iter().map(|url| url.to_string()) {
@@ -59,8 +59,8 @@ impl JoinClient {
         }
     }
 
-    /// Sends a request, which a node may receive again if its answer was lost. An error may be the
-    /// refusal of the cluster.
+    /// Sends a join request. The cluster may receive it twice if a response is lost. An error is
+    /// either a connection failure or the cluster's refusal.
     pub(crate) async fn post<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -81,7 +81,7 @@ impl JoinClient {
         Err(Report::from_json(&refused).unwrap_or_else(|| garbled(&status)))
     }
 
-    /// Asks one node after the other until one answers. Returns its URL, too.
+    /// Tries each node in turn until one responds. Returns that node's URL and its response.
     async fn ask(&self, path: &str, body: &[u8]) -> Result<(String, (StatusCode, Bytes)), Report> {
         let urls = self.urls.lock().clone();
         let mut failed = None;

@@ -1,6 +1,6 @@
 //! The routes that joining nodes call, over TLS on the join port (`apiPort`).
 //!
-//! The clients have no certificate yet. Each request of a join but the first shows a token.
+//! The clients have no certificate yet. Each request of a join but the first presents a token.
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -17,10 +17,11 @@ use crate::pki::Pki;
 use crate::{access, survivors};
 use kat_wire::api::{Listener, serve_pages};
 
-/// The largest request. Clients without a certificate or token may have many open at a time.
+/// The maximum size of a request body, in bytes. It is small because unauthenticated clients may
+/// have many requests open at a time.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
-/// Serves a listener until the task is dropped.
+/// Serves the join port on `listener` until the task is dropped.
 pub(crate) async fn serve(local: NodeContext, listener: Listener) {
     let routes = Router::new()
         .route("/join/authority", get(authority))

@@ -1,4 +1,4 @@
-//! `kat-agent member remove`: which members may be removed, and what is left then.
+//! `kat-agent member remove`: checks that a removal keeps the quorum, and removes the member.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,31 +11,31 @@ use kat_proto::etcdserverpb::Member;
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::Exclusion;
 
-/// The result of a removal.
+/// The result of `kat-agent member remove`, or of its dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// The name of the cluster, with which the operator confirms.
+    /// The cluster name, which the operator types to confirm the removal.
     pub cluster: String,
-    /// The id of the member that leaves, as etcdctl prints it. Another member may get its name.
+    /// The id of the removed member, as etcdctl prints it. Its name may pass to another member.
     pub id: String,
-    /// Its name.
+    /// The name of the removed member.
     pub name: String,
     /// How many voters are left.
     pub voters: usize,
-    /// How many failures the cluster tolerates then.
+    /// How many voter failures the cluster tolerates after the removal.
     pub tolerates: usize,
-    /// Whether it runs, and so sets its copy of the CA's key aside.
+    /// Whether the removed node is running, and so moves its copy of the CA's key aside.
     #[serde(default)]
     pub deletes_key: bool,
-    /// Whether its certificate is revoked.
+    /// Whether the removed node's certificate is revoked.
     #[serde(default)]
     pub is_revoked: bool,
-    /// The members that do not enforce that yet, each with the reason.
+    /// The members that do not enforce the revocation yet, each with the reason.
     #[serde(default)]
     pub pending: Vec<String>,
 }
 
-/// Removes a member, or only says what would be left.
+/// Removes the member with the name or id `wanted`. With `is_plan`, only reports the result.
 pub(crate) async fn remove(
     local: &NodeContext,
     wanted: &str,
@@ -66,13 +66,13 @@ pub(crate) async fn remove(
     let deletes_key = is_up(member) && access::is_current(local, member.id).await;
     let (mut is_revoked, mut pending) = (false, Vec::new());
     if !is_plan {
-        // The other nodes revoke this one, and cannot be asked afterwards.
+        // The other nodes will revoke this node's certificate, so query them before the removal.
         let is_own = member.id == local.replica.identity().member.0;
         if is_own {
             pending = access::laggards(local).await;
             is_revoked = pending.len() + 1 < members.len();
         }
-        // One that is out of reach keeps its lease: it may run, and believe that it leads.
+        // An unreachable node keeps its lease: it may still run, and act as the KAT Leader.
         if is_up(member) {
             candidates::withdraw(local, member).await;
         }
@@ -84,7 +84,7 @@ pub(crate) async fn remove(
         let (name, voters) = (name(member), then.total);
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
         if !is_own {
-            // If this fails, the nodes repeat it. The result says how far they are.
+            // If this fails, the nodes retry it. The result lists the nodes that still lag.
             access::sync(local).await.ok();
             let ledger = local.access.ledger();
             is_revoked = ledger.removed.get(&hex(member)).is_some_and(|it| !it.is_ambiguous);
@@ -111,8 +111,8 @@ fn find<'a>(
     members.iter().find(|it| hex(it) == wanted).or_else(named)
 }
 
-/// Refuses a removal that would cost the cluster its quorum. Returns how many failures it
-/// tolerates then.
+/// Refuses a removal that would cost the cluster its quorum. Returns how many voter failures the
+/// cluster tolerates after the removal.
 fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<usize, Report> {
     let leaving = name(member);
     let names = down.iter().map(name).collect::<Vec<_>>().join(", ");
@@ -131,7 +131,7 @@ fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<
     }
     then.tolerance().ok_or_else(|| {
         let what = format!("without {leaving} the cluster would lose its quorum: {names} is down");
-        // A dead voter can always go: the others are as many as before.
+        // Removing a dead voter is always safe, because as many voters stay up as before.
         let first = down.first().map(name).unwrap_or_default();
         let fix = format!(
             "first start {first}; only if it is permanently lost: kat-agent member remove {first}"

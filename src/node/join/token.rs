@@ -1,4 +1,4 @@
-//! [`Token`]: what the operator copies from a node of the cluster to the new one.
+//! [`Token`]: the join token that the operator copies from a cluster node to a new node.
 //!
 //! `kat1.<id>.<secret>.<SHA-256 of the CA's certificate>`, all in hexadecimal digits.
 
@@ -13,10 +13,10 @@ const ID_BYTES: usize = 4;
 const SECRET_BYTES: usize = 16;
 const HASH_DIGITS: usize = 64;
 
-/// A token; its text is a secret.
+/// A join token, which admits one node to the cluster. Its text is a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Token {
-    /// Names the token in the store.
+    /// The token's id, which is the last part of its key in the store.
     pub(crate) id: String,
     pub(crate) secret: String,
     /// The hash of the CA's certificate.
@@ -24,7 +24,7 @@ pub(crate) struct Token {
 }
 
 impl Token {
-    /// Makes a token for the cluster with this CA.
+    /// Generates a random token for the cluster whose CA certificate has the hash `authority`.
     pub(crate) fn create(authority: String) -> Result<Token, Report> {
         let mut bytes = [0; ID_BYTES + SECRET_BYTES];
         getrandom::fill(&mut bytes).map_err(|why| {
@@ -90,7 +90,7 @@ impl Token {
     }
 }
 
-/// What the store has of a secret.
+/// Returns the SHA-256 of a token secret. The store keeps this hash instead of the secret.
 pub(crate) fn hash(secret: &str) -> String {
     hex::encode(Sha256::digest(secret.as_bytes()))
 }

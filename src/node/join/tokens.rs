@@ -1,7 +1,7 @@
-//! The tokens in the store, under `/kat/join/tokens/`.
+//! The join tokens in the store, under `/kat/join/tokens/`.
 //!
-//! A row has the hash of the secret. It is bound to the first node that uses it, and stays for
-//! a while after that, so that a second node is told why it is refused.
+//! A token's row has the hash of its secret. The row is bound to the first node that uses the
+//! token, and is kept for a while after that, so that a second node learns why it is refused.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -12,42 +12,42 @@ use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
 use kat_state::{Compare, KV, Op, StateStore};
 
-/// What clients of the store can read and delete, but not write.
+/// The key prefix that clients of the store can read and delete, but only agents can write.
 pub(crate) const KEYS: &str = "/kat/join/";
 pub(crate) const PREFIX: &str = "/kat/join/tokens/";
 
 /// How long a token is kept after it has expired, in seconds.
 const KEPT_SECONDS: i64 = 24 * 3600;
 
-/// A token in the store.
+/// The stored value of a join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Row {
     pub(super) hash: String,
-    /// In seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub(super) expires: i64,
     pub(super) is_learner: bool,
-    /// The node that uses it.
+    /// The node to which the token is bound; `None` while the token is unused.
     #[serde(default)]
     pub(super) holder: Option<Holder>,
-    /// Whether that node has joined.
+    /// Whether the token's holder has completed its join.
     #[serde(default)]
     pub(super) is_spent: bool,
 }
 
-/// The node that uses a token.
+/// The node to which a join token is bound.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Holder {
-    /// The hash of its public key.
+    /// The hash of the node's public key.
     pub(super) key: String,
-    /// Its id in the list of members.
+    /// The node's member id.
     pub(super) member: u64,
     pub(super) node: String,
 }
 
 impl Row {
-    /// Checks who shows a token. The node that has begun to use it may go on after it has
-    /// expired.
+    /// Checks the credentials of a node that presents the token. The node to which the token is
+    /// bound may continue after the token has expired.
     fn check(&self, credentials: &Credentials, now: i64) -> Result<(), Report> {
         let refused = |what: &str, why: String| {
             let fix = "kat-agent token create   on a node of the cluster makes a new one";
@@ -71,7 +71,8 @@ impl Row {
     }
 }
 
-/// Stores a new token, and removes those that expired long ago.
+/// Stores a new token that is valid for `seconds`, and deletes tokens that expired long ago.
+/// Returns the expiry time as text.
 pub(super) async fn create(
     state: &dyn StateStore,
     token: &Token,
@@ -101,7 +102,7 @@ pub(super) async fn read(
     Ok(found.and_then(|kv| Some((decode(&kv)?, kv.version))))
 }
 
-/// Finds the token that a node shows, and the revision of its row.
+/// Finds and verifies the token that a node presents. Returns its row and the row's revision.
 pub(super) async fn find(
     state: &dyn StateStore,
     credentials: &Credentials,
@@ -152,7 +153,7 @@ pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report
     Ok(rows(state).await?.into_iter().map(listed).collect())
 }
 
-/// Deletes a token; tells whether there was one.
+/// Deletes a token. Returns whether the token existed.
 pub(super) async fn delete(state: &dyn StateStore, id: &str) -> Result<bool, Report> {
     state.delete(&key(id)).await.map_err(|why| store("delete the token", &why))
 }

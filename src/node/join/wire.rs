@@ -1,18 +1,17 @@
-//! What a new node and a node of the cluster tell each other, as JSON, and what the commands
-//! about tokens get.
+//! The JSON messages of the join protocol, and the requests and responses of the token commands.
 
 use serde::{Deserialize, Serialize};
 
-/// The answer to a node that knows nothing yet.
+/// The response to a joining node's first request, which needs no token.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// The certificate of the CA, as PEM.
     pub(crate) authority: String,
-    /// The clock, in seconds since 1970.
+    /// The responder's current time, in seconds since 1970.
     pub(crate) now: i64,
 }
 
-/// How a node shows that it may join.
+/// The token and key with which a joining node authenticates each request.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Credentials {
     /// The id of the token.
@@ -22,17 +21,18 @@ pub(crate) struct Credentials {
     pub(crate) key: String,
 }
 
-/// A node asks whether it may join.
+/// A node's request to check whether it may join. The check changes nothing.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Question {
     pub(crate) credentials: Credentials,
     /// The name that the node will have.
     pub(crate) node: String,
-    /// Whether it joins although a voter is down.
+    /// Whether the node may join although a voter is down.
     pub(crate) allow_degraded: bool,
 }
 
-/// What a node needs to know to prepare its start.
+/// The response to a join check: the cluster's identity and configuration, which the new node needs
+/// to prepare its start.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub(crate) cluster: String,
@@ -43,72 +43,72 @@ pub(crate) struct Offer {
     pub(crate) members: Vec<u64>,
     /// Whether the node stays a learner.
     pub(crate) is_learner: bool,
-    /// Whether the node takes the place of one that is down.
+    /// Whether the new node replaces a member of the same name that is down.
     pub(crate) replaces: bool,
 }
 
-/// A node asks to become a learner.
+/// A joining node's request to be added as a learner.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Application {
     pub(crate) question: Question,
     pub(crate) peer_urls: Vec<String>,
-    /// A certificate request as PEM, and the names for the certificate.
+    /// A certificate signing request as PEM; `hosts` has the host names for the certificate.
     pub(crate) request: String,
     pub(crate) hosts: Vec<String>,
 }
 
-/// The node is a learner.
+/// The response to a joining node that was added as a learner: its ids and certificates.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Admission {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
-    /// The certificate of the node, and the key of the CA, as PEM.
+    /// The node's certificate as PEM; `authority_key` is the CA's private key as PEM.
     pub(crate) certificate: String,
     pub(crate) authority_key: String,
-    /// How many members there are now.
+    /// The number of members, including the new learner.
     pub(crate) members: usize,
 }
 
-/// How a node that joins stands in the cluster.
+/// The cluster's response about the progress of a join.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Standing {
-    /// The last committed entry of the log.
+    /// The responder's raft commit index.
     pub(crate) commit: u64,
-    /// The voters of the cluster.
+    /// The number of voters in the cluster.
     pub(crate) voters: usize,
     /// Whether the join is complete.
     pub(crate) is_complete: bool,
 }
 
-/// The wish for a token.
+/// The request to create a join token that is valid for `seconds`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TokenWish {
     pub(crate) is_learner: bool,
     pub(crate) seconds: u64,
 }
 
-/// A new token.
+/// A newly created join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Its text, which is a secret.
+    /// The token's text, which is a secret.
     pub token: String,
-    /// Where the new node connects.
+    /// The URL of the join port to which the new node connects.
     pub url: String,
-    /// When it expires.
+    /// When the token expires, as an RFC 3339 timestamp.
     pub expires: String,
 }
 
-/// A token, as it is listed.
+/// A join token as `kat-agent token list` shows it, without its secret.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TokenRow {
-    /// Names the token.
+    /// The token's id, which is not secret.
     pub id: String,
-    /// When it expires, if no node uses it.
+    /// When the token expires, unless a node has begun to use it.
     pub expires: String,
-    /// Whether its node stays a learner.
+    /// Whether the node that joins with the token stays a learner.
     pub is_learner: bool,
-    /// `unused`, `joining`, `used` or `expired`.
+    /// The token's state: `unused`, `joining`, `used` or `expired`.
     pub state: String,
-    /// The node that uses it.
+    /// The name of the node that uses the token, if any.
     pub node: Option<String>,
 }
