@@ -1,7 +1,7 @@
 //! Moves the listeners of a running node when the machine gets another address.
 //!
-//! The member goes on running, and clients on loopback keep their connections. The listeners of
-//! the start stay open: they work again if their address comes back.
+//! The member keeps running, and clients on loopback keep their connections. The listeners that
+//! were bound at startup stay open: they work again if their address comes back.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use kat_server::errors::Report;
 /// How often the node checks its address.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows the address of the machine until the task is dropped. `tls` is that of the first
-/// listeners: it enforces revocations, and reads a renewed certificate by itself.
+/// Rebinds the listeners whenever the machine's address changes, until the task is dropped. `tls`
+/// is shared with the startup listeners: it enforces revocations, and reloads renewed certificates.
 pub(crate) async fn run(local: NodeContext, mut tracker: Tracker, tls: Option<NodeTls>) {
     let mut served = None;
     loop {
@@ -37,7 +37,7 @@ pub(crate) async fn run(local: NodeContext, mut tracker: Tracker, tls: Option<No
     }
 }
 
-/// Waits until the node has moved, and returns the listeners of the new address.
+/// Waits until the node's address has changed, and returns the listeners of the new address.
 async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
     let mut failed_at = None;
     loop {
@@ -60,7 +60,8 @@ async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
     }
 }
 
-/// Returns the address to move to, if any, and records whether the present one is lost.
+/// Returns the node's new address, if it has one, and records whether the machine has lost the
+/// current address.
 async fn check(local: &NodeContext, tracker: &mut Tracker) -> Option<Address> {
     let (config, is_unreached) = (local.location.config(), local.location.is_unreached());
     let members = local.replica.reader().members();
@@ -90,14 +91,16 @@ async fn move_to(local: &NodeContext, address: Address) -> Result<Ports, Report>
     config.address = address;
     let config = Arc::new(config);
     let ports = Ports::bind_moved(&config, &local.config).await?;
-    // First, or the periodic renewal would put the old address back into the certificate.
+    // Update the location first, or the periodic renewal would restore the certificate's old
+    // address.
     local.location.move_to(Arc::clone(&config));
     // Other nodes accept the old certificate too, and the periodic renewal tries again.
     local.access.renew(&certificates::subject(&config)).inspect_err(log_failure).ok();
     Ok(ports)
 }
 
-/// Serves listeners. It never returns; their connections end when it is dropped.
+/// Serves the listeners of a new address. Never returns; dropping the future closes their
+/// connections.
 async fn serve(local: &NodeContext, served: Option<Served>) {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();

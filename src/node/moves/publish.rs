@@ -1,9 +1,9 @@
-//! Writes the current URLs of this node to its row in the list of members.
+//! Writes the current URLs of this node to its entry in the member list.
 //!
-//! The store refuses a URL that another row has, so two nodes that swap addresses would block
-//! each other, and a node that is down would block the one that got its address. Such a URL is
+//! The store refuses a URL that another member has, so two nodes that swap addresses would block
+//! each other, and a node that is down would block the node that got its address. Such a URL is
 //! published with a zero before its port. Every version dials it as the same address, and it frees
-//! the old URL of this node. The usual spelling follows as soon as it is free.
+//! the old URL of this node. The usual spelling is published as soon as it is free.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
 use kat_server::errors::Report;
 
-/// How often the row is compared with the address.
+/// How often the node compares its entry in the member list with its current address.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long the node waits for the result of a proposal. A node that needs a snapshot gets none,
-/// although the others apply the proposal.
+/// How long the node waits for the result of a proposal. A node that needs a snapshot gets no
+/// result, although the other members apply the proposal.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps the row up to date until the task is dropped. After each move the peer URLs are written
-/// until they are in the list once, so `etcdctl member update` counts until the next start.
+/// Keeps this node's member list entry up to date until the task is dropped. Peer URLs are
+/// published once per start or address change, so `etcdctl member update` lasts until the next one.
 pub(crate) async fn run(local: NodeContext) {
     let mut moves = local.location.subscribe();
     let (mut is_listed, mut has_moved) = (false, false);
@@ -53,7 +53,7 @@ pub(crate) async fn run(local: NodeContext) {
     }
 }
 
-/// Makes one attempt to publish the peer URLs of this member, if its row has others.
+/// Makes one attempt to publish this member's peer URLs, if the member list has different ones.
 pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
     let Some(own) = own_row(replica) else { return };
     let members = replica.reader().members();
@@ -75,7 +75,7 @@ pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
     }
 }
 
-/// Makes one attempt to publish the client URLs, if the row has others.
+/// Makes one attempt to publish this member's client URLs, if the member list has different ones.
 async fn client_urls(local: &NodeContext) {
     let config = local.location.config();
     let client_urls: Vec<_> =

@@ -15,28 +15,28 @@ use kat_proto::endpoint::{Endpoint, Socket};
 use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
 
-/// The route of the admin socket.
+/// The admin socket route of `kat-agent reconnect`.
 pub const ROUTE: &str = "/reconnect";
 
-/// The result of the command.
+/// The result of `kat-agent reconnect`: which members the node can reach now.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reconnection {
     /// The other members.
     pub nodes: Vec<Other>,
-    /// Whether this node and those that answer are a majority of the voters.
+    /// Whether this node and the members that responded are a majority of the voters.
     pub has_majority: bool,
 }
 
-/// Another member.
+/// Another member of the cluster, and where `kat-agent reconnect` reached it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Other {
     pub name: String,
-    /// The URL at which it answers, if it does.
+    /// The peer URL at which the member responded; `None` if it did not respond.
     pub url: Option<String>,
 }
 
-/// Carries out the command in the running node.
+/// Handles `kat-agent reconnect`: announces this node at `addresses` and at all known URLs.
 pub(crate) async fn carry_out(
     local: &NodeContext,
     addresses: &[String],
@@ -86,8 +86,8 @@ fn not_found(addresses: &[String], tried: &[&Contact]) -> Report {
     Kind::UNREACHABLE.report(what, fix).because(why)
 }
 
-/// Returns the peer URLs that an address may mean. It is a host, a host and a port, or a URL. The
-/// peer ports of the cluster are tried in any case: the operator may have copied another port.
+/// Returns the peer URLs to try for an address, which is a host, a host and port, or a URL. The
+/// cluster's peer ports are always tried, because the operator may have copied another port.
 fn candidates(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<String>, Report> {
     let text = address.trim().trim_end_matches('/');
     let text = text.split_once("://").map_or(text, |(_, rest)| rest);

@@ -9,16 +9,16 @@ use super::search::{self, Announcement, Reply};
 use crate::admin::post_json;
 use crate::context::node::NodeContext;
 
-/// The largest announcement; a larger one is refused.
+/// The maximum size of an address announcement, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// Returns the routes of the peer port.
+/// Returns the peer port route that receives address announcements.
 pub(crate) fn for_members() -> Router<NodeContext> {
     let route = post(announcement).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX));
     Router::new().route(search::ROUTE, route)
 }
 
-/// Returns the routes of the admin socket.
+/// Returns the admin socket route of `kat-agent reconnect`.
 pub(crate) fn for_commands() -> Router<NodeContext> {
     let command = async |local, given: Vec<String>| reconnect::carry_out(&local, &given).await;
     Router::new().route(reconnect::ROUTE, post_json(command))

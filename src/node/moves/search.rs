@@ -1,8 +1,8 @@
-//! Tells the other nodes where this one is, and finds out where they are.
+//! Announces this node's address to the other nodes, and learns their addresses from the replies.
 //!
-//! A round has two waves. The first goes to every URL in the list of members, also to the old one
-//! of this node, which another node may have now. The second goes to the URLs that the replies
-//! name and that were not asked yet.
+//! A round has two waves of requests. The first goes to every URL in the member list, including
+//! this node's old URL, which another node may have now. The second goes to the URLs in the replies
+//! that were not contacted yet.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,20 +15,22 @@ use crate::context::node::NodeContext;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 
-/// The route of the peer port that takes an [`Announcement`].
+/// The peer port route that receives an [`Announcement`].
 pub(super) const ROUTE: &str = "/kat/address";
 
-/// The pause between two rounds while a member is not connected, or this one has moved.
+/// The interval between announcement rounds while a member is disconnected, or this node's address
+/// has changed.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
-/// The pause otherwise. Only a reply shows that the others cannot connect to this node.
+/// The interval between announcement rounds while all members are connected. Only a reply shows
+/// that the other nodes cannot connect to this node.
 const CONFIRM_EVERY: Duration = Duration::from_secs(10);
 
-/// URLs of one member that are probed; further ones are ignored.
+/// The maximum number of one member's URLs that are probed; further URLs are ignored.
 const MEMBER_URLS_MAX: usize = 8;
-/// URLs in one wave; further ones are ignored.
+/// The maximum number of URLs that are contacted concurrently; further URLs are ignored.
 const WAVE_URLS_MAX: usize = 128;
 
-/// The current URLs of the sender.
+/// A node's announcement of its current peer URLs to another node.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Announcement {
@@ -43,21 +45,22 @@ pub(super) struct Announcement {
 pub(super) struct Reply {
     /// The current URLs of the node that replies.
     peer_urls: Vec<String>,
-    /// The URLs of the members to which it is connected.
+    /// The URLs of the other members to which the replying node is connected.
     others: Vec<String>,
-    /// Whether it can connect to the sender; `None` if its list does not have the sender.
+    /// Whether the replying node can connect to the sender; `None` if its member list lacks the
+    /// sender.
     reaches_sender: Option<bool>,
 }
 
-/// The result of asking one URL.
+/// The result of sending an address announcement to one URL.
 pub(super) struct Contact {
     pub(super) url: String,
-    /// The member that answers there, or why none does.
+    /// The member that responded at the URL, or the reason why no member did.
     pub(super) member: Result<MemberId, String>,
     reply: Reply,
 }
 
-/// Searches until the task is dropped.
+/// Runs announcement rounds until the task is dropped.
 pub(crate) async fn run(local: NodeContext) {
     let (mut searched, mut is_in_doubt) = (Instant::now(), true);
     loop {
@@ -73,7 +76,7 @@ pub(crate) async fn run(local: NodeContext) {
     }
 }
 
-/// Tells whether all other members are connected, and the list has the URLs of this one.
+/// Returns whether all other members are connected, and the member list has this node's URLs.
 fn is_settled(local: &NodeContext) -> bool {
     let (me, own) = (local.replica.identity().member, local.location.peer_urls());
     local.replica.reader().members().iter().all(|member| match MemberId(member.id) {
@@ -87,7 +90,7 @@ pub(super) async fn round(local: &NodeContext, more: Vec<String>) -> Vec<Contact
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();
     let mut urls = more;
-    // A node that is alone has none to find at its old address.
+    // A cluster's sole member has no peer to find at its old address.
     for member in members.iter().filter(|_| members.len() > 1) {
         urls.extend(local.peers.dialled_urls(MemberId(member.id)));
         urls.extend(member.peer_ur_ls.iter().cloned());
@@ -125,7 +128,7 @@ async fn announce(local: &NodeContext, url: String) -> Contact {
     Contact { url, member: Ok(member), reply }
 }
 
-/// Takes the announcement of another node. One from another cluster learns nothing.
+/// Handles another node's address announcement. A node of another cluster gets an empty reply.
 pub(super) async fn receive(local: &NodeContext, announcement: &Announcement) -> Reply {
     if announcement.cluster != local.replica.identity().cluster.0 {
         return Reply::default();
@@ -139,8 +142,8 @@ pub(super) async fn receive(local: &NodeContext, announcement: &Announcement) ->
     Reply { peer_urls: local.location.peer_urls(), others, reaches_sender }
 }
 
-/// Keeps the URLs on which a node can listen, in their usual spelling: TCP, and plaintext on
-/// loopback only.
+/// Normalizes `urls`, and keeps only those on which a node can listen: TCP with TLS, or plaintext
+/// TCP on loopback.
 fn usable(urls: &[String]) -> impl Iterator<Item = String> {
     let urls = urls.iter().filter_map(|url| Endpoint::parse(url).ok());
     let urls = urls.filter(|url| url.port().is_some() && (url.is_secure || url.is_local()));
