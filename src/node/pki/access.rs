@@ -1,7 +1,7 @@
-//! [`Access`]: the ledger of a running node, on disk and in force on its listeners.
+//! [`Access`]: a running node's certificate ledger, stored on disk and enforced on its listeners.
 //!
-//! All changes of the node's files go through one lock here. A revocation is in force before it
-//! is written, and stays so if the write fails.
+//! All changes to the node's `pki/` files go through one lock here. A revocation is enforced before
+//! it is written, and stays enforced if the write fails.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,18 +26,20 @@ use kat_server::errors::Report;
 use kat_server::process::may_block;
 use kat_wire::api::{OnRevoked, Revocations};
 
-/// The ledger of a node.
+/// A running node's certificate ledger and `pki/` files. It enforces revocations, and performs
+/// renewals and CA rotation steps.
 pub(crate) struct Access {
     dir: PathBuf,
     state: Mutex<State>,
     revocations: Revocations,
     /// Whether the node has started with certificates. If not, its TLS ports are closed.
     pub(crate) has_tls: bool,
-    /// A hash of the revocations in force. It is read without waiting for the disk.
+    /// A hash of the enforced revocations. It is outside the lock, so a read never waits for the
+    /// disk.
     digest: ArcSwap<String>,
-    /// Signals a change of the ledger or the files to the task that acts on it.
+    /// Wakes the task in `access/replicate.rs` when the ledger or the `pki/` files change.
     pub(crate) changed: Notify,
-    /// The keys of the node and of its CAs when it last connected to the other members.
+    /// The hashes of the node's key and its trusted CAs' keys when it last connected to its peers.
     connected_with: tokio::sync::Mutex<BTreeSet<String>>,
 }
 
@@ -47,7 +49,7 @@ struct State {
 }
 
 impl Access {
-    /// Reads the ledger, and puts it in force on the listeners of the node.
+    /// Reads the certificate ledger, and enforces its revocations on the node's TLS listeners.
     pub(crate) fn open(dir: &Path, tls: Option<&NodeTls>) -> Access {
         let read = Saved::read(dir).inspect_err(|Report { what, why, .. }| {
             let text = "the revocations are read from the store again";
@@ -71,7 +73,7 @@ impl Access {
         access
     }
 
-    /// A copy of the ledger.
+    /// Returns a copy of the certificate ledger.
     pub(crate) fn ledger(&self) -> Ledger {
         self.lock().saved.ledger.clone()
     }
@@ -81,12 +83,13 @@ impl Access {
         String::clone(&self.digest.load())
     }
 
-    /// Changes the state. An error means that the change is in force, but not on disk.
+    /// Applies `change` to the content of `access.json`, and writes the file. After an error the
+    /// change is enforced, but not on disk.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Saved)) -> Result<(), Report> {
         self.update_locked(&mut self.lock(), change)
     }
 
-    /// The holder of the lock may be waiting for the disk.
+    /// Locks the state. This may block, because the lock's holder may be waiting for the disk.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.try_lock().unwrap_or_else(|| may_block(|| self.state.lock()))
     }
@@ -127,8 +130,8 @@ impl Access {
         self.digest.store(Arc::new(hex::encode(Sha256::digest(text))));
     }
 
-    /// Records the client certificates that commands have issued here, and those that clients
-    /// have presented: older versions kept no record.
+    /// Adds client certificates to the ledger: those issued by local commands, and those that
+    /// clients have presented, because older versions kept no record.
     pub(crate) fn record_clients(&self) -> Result<(), Report> {
         let (files, mut records): (Vec<_>, Vec<_>) = spooled(&self.dir).into_iter().unzip();
         let mut seen = self.revocations.take_seen();
@@ -160,8 +163,8 @@ impl Access {
         }
     }
 
-    /// Replaces the key of a node that is a member, if a revocation covers it: the files of a
-    /// restored node may be those of a removed one.
+    /// Replaces this node's key and certificate if a revocation covers them. The node must be a
+    /// member: a restored node may have the files of a removed node.
     pub(crate) fn renew_if_revoked(&self, node: &Subject) -> Result<(), Report> {
         let state = self.lock();
         match Pki::open(&self.dir) {
@@ -172,7 +175,7 @@ impl Access {
         }
     }
 
-    /// Whether this node has had to renew its CA.
+    /// Returns whether this node has had to renew its CA certificate outside of a rotation.
     pub(crate) fn has_renewed(&self, pki: &Pki) -> bool {
         signer::original(&self.dir, pki.ca()).is_some()
     }
@@ -184,14 +187,15 @@ impl Access {
         self.update_locked(&mut state, |saved| saved.ledger.merge_rotation(rotation))
     }
 
-    /// Does the steps of a rotation that are due on this node. Returns the last one that is done.
+    /// Performs this node's pending CA rotation steps. Returns the last completed step; `None` if
+    /// no rotation applies to this node.
     pub(crate) fn follow_rotation(
         &self,
         node: &Subject,
         member: &str,
     ) -> Result<Option<Step>, Report> {
         let mut state = self.lock();
-        // First the records that need the old keys.
+        // First write the ledger entries that need the old keys.
         let key = rotation::old_key(&self.dir, &state.saved.ledger);
         let endorsement = succession::endorse(&self.dir, &state.saved.ledger);
         self.update_locked(&mut state, |saved| {
@@ -201,8 +205,8 @@ impl Access {
         rotation::follow(&self.dir, &state.saved.ledger, node)
     }
 
-    /// Creates a CA if that of this node is retired: its files are an old copy. Only a node that is
-    /// alone may do that.
+    /// Creates a new CA if this node's CA is retired, which means that its files are an old copy.
+    /// Only the sole member of a cluster may call this.
     pub(crate) fn replace_retired_ca(&self, cluster: &str, node: &Subject) -> Result<(), Report> {
         let state = self.lock();
         match signer::current(&self.dir) {
@@ -214,7 +218,7 @@ impl Access {
     }
 
     /// Awaits `reconnect` if the node has replaced its key or dropped a CA since the last call.
-    /// Other callers wait for it too.
+    /// Concurrent callers wait until the reconnection completes.
     pub(crate) async fn if_keys_changed(&self, reconnect: impl Future<Output = ()>) {
         let mut before = self.connected_with.lock().await;
         let Some(now) = keys_in(&self.dir) else { return };
@@ -224,8 +228,8 @@ impl Access {
         *before = now;
     }
 
-    /// Notes a step in the ledger, and the keys that the node has given up. The other nodes then
-    /// close the connections that use them.
+    /// Records a completed rotation step in the ledger, with the keys that this node has replaced.
+    /// The other nodes then close the connections that use those keys.
     pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
         let mut state = self.lock();
         let key = Pki::open(&self.dir)?.node_key();
@@ -247,8 +251,8 @@ impl Access {
         })
     }
 
-    /// Whether a ledger, whose writer had the CA with the key `authority`, is about a CA that this
-    /// node trusts.
+    /// Returns whether this node trusts a CA that `ledger` mentions, or the CA of the ledger's
+    /// writer, whose key hash is `authority`.
     pub(crate) fn shares_ca(&self, ledger: &Ledger, authority: &str) -> bool {
         let is_shared = |ca: &Ca| ca.key == authority || ledger.mentions(&ca.key);
         Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))

@@ -1,6 +1,7 @@
-//! The CA and the revocations in an encrypted archive, with which a new machine needs nothing else.
+//! Copies the CA and the revocations to and from an encrypted archive, so that a new machine can be
+//! restored from the archive alone.
 //!
-//! The key of the node is not among them: a restored node signs a new one.
+//! The node's own key is not archived: a restored node creates a new key and certificate.
 
 use std::path::Path;
 
@@ -11,12 +12,14 @@ use super::saved::{Saved, read_ledger};
 use kat_proto::kat::archive::Row;
 use kat_server::errors::{Kind, Report};
 
-/// The certificate comes last: a node that has it makes no new CA.
+/// The archived CA files with their modes, in the order of a restore. `ca.crt` comes last, because
+/// a node that has it creates no new CA.
 const FILES: [(&str, u32); 4] =
     [(NEXT_KEY, SECRET), (AUTHORITY_KEY, SECRET), (EXPIRED, PUBLIC), (AUTHORITY, PUBLIC)];
 const LEDGER: &str = "ledger.json";
 
-/// Reads the files for the archive; `None` if there is no CA, or while they change.
+/// Reads the CA files and the ledger as archive rows; `None` if there is no CA, or if the files
+/// change during the read.
 pub(crate) fn for_archive(dir: &Path) -> Option<Vec<Row>> {
     let row = |name: &'static str, text: String| Row { key: name.into(), value: text.into() };
     let read_all = || {
@@ -36,7 +39,8 @@ fn text(rows: &[Row], name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&row.value).into_owned())
 }
 
-/// Adds the revocations of a timeline to a directory, and its CA unless the directory has one.
+/// Merges the archived revocations into the ledger in `dir`, and restores the archived CA unless
+/// `dir` has a CA.
 pub(crate) fn from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
     let ledger = serde_json::from_str::<Ledger>(&text(rows, LEDGER).unwrap_or_default());
     let ledger = ledger.map_err(|why| {

@@ -16,10 +16,10 @@ use super::identity::{self, BACKDATED_SECONDS};
 const AUTHORITY_DAYS: u32 = 3653;
 pub(super) const SECONDS_OF_DAY: i64 = 24 * 3600;
 
-/// The owner of a certificate.
+/// The name, hosts and lifetime that a new certificate is issued for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
-    /// The common name; that of a client is its user in the store.
+    /// The common name. For a client, this is its user name in the store.
     pub(crate) name: String,
     /// The host names and addresses of a server. A client has none.
     pub(crate) hosts: Vec<String>,
@@ -27,11 +27,11 @@ pub(crate) struct Subject {
     pub(crate) days: u32,
 }
 
-/// The times of a certificate, in seconds.
+/// The current time, time of issue and lifetime of a new certificate, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) now: i64,
-    /// The time of issue that revocations see. It may be later than now.
+    /// The time of issue that revocations are compared with. It may be later than `now`.
     pub(super) issued: i64,
     pub(super) lifetime: i64,
 }
@@ -43,7 +43,7 @@ impl Terms {
     }
 }
 
-/// Signs certificates.
+/// A CA with its private key, which signs certificates.
 pub(super) struct Authority(Issuer<'static, KeyPair>);
 
 impl Authority {
@@ -62,7 +62,7 @@ impl Authority {
         Issuer::from_ca_cert_pem(certificate, KeyPair::from_pem(key)?).map(Authority)
     }
 
-    /// Makes a certificate for the owner of a key, as PEM.
+    /// Signs a certificate for a public key, and returns it as PEM.
     pub(super) fn sign(
         &self,
         subject: &Subject,
@@ -72,8 +72,8 @@ impl Authority {
         Ok(params(subject, terms)?.signed_by(key, &self.0)?.pem())
     }
 
-    /// Makes a certificate for the sender of a request, as PEM. Only the key is taken from the
-    /// request.
+    /// Signs a certificate for a certificate signing request, and returns it as PEM. Only the
+    /// public key is taken from the request.
     pub(super) fn sign_request(
         &self,
         request: &str,
@@ -86,7 +86,8 @@ impl Authority {
     }
 }
 
-/// The hash of the key in a request, which shows that its sender has the key.
+/// Returns the hash of the public key in a certificate signing request. The request's signature
+/// proves that its sender has the private key.
 pub(super) fn requester(request: &str) -> Result<String, Error> {
     let request = CertificateSigningRequestParams::from_pem(request)?;
     Ok(key_hash(&request.public_key))

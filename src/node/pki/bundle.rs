@@ -15,7 +15,7 @@ const END: &str = "-----END CERTIFICATE-----";
 pub(crate) struct Ca {
     pub(crate) pem: String,
     pub(crate) facts: CertificateFacts,
-    /// The hash of its key, which stays when its certificate is renewed.
+    /// The hash of the CA's public key, which does not change when the certificate is renewed.
     pub(crate) key: String,
 }
 
@@ -42,18 +42,18 @@ impl Bundle {
         let blocks = text.split_inclusive(END).filter_map(block);
         let found = blocks.map(|pem| Ca::parse(&pem)).collect::<Result<Vec<_>, _>>()?;
         if found.is_empty() {
-            // For the reason why the text is no certificate.
+            // Parse the whole text, to get the error that says why it is not a certificate.
             return Ca::parse(text).map(|ca| Bundle(vec![ca]));
         }
         Ok(Bundle(found))
     }
 
-    /// The CA with a key.
+    /// Returns the CA whose public key has the hash `key`.
     pub(super) fn find(&self, key: &str) -> Option<&Ca> {
         self.0.iter().find(|ca| ca.key == key)
     }
 
-    /// The text of the file.
+    /// Returns the CA certificates as PEM, as `ca.crt` stores them.
     pub(super) fn pem(&self) -> String {
         self.0.iter().map(|ca| ca.pem.as_str()).collect()
     }

@@ -16,20 +16,21 @@ use super::signer::{hash_of_key, signer_with, validity};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::CertificateFacts;
 
-/// A certificate that is not on record yet.
+/// A newly signed client certificate that is not recorded in the ledger yet.
 pub(crate) struct NewClient {
-    /// The certificate, its key, and the trusted CAs, as PEM.
+    /// The client certificate as PEM. `key` and `authorities` (the trusted CAs) are PEM too.
     pub(crate) certificate: String,
     pub(crate) key: String,
     pub(crate) authorities: String,
     pub(crate) serial: String,
     pub(crate) record: Client,
-    /// The keys of the present and the earlier CAs of the cluster.
+    /// The key hashes of the cluster's current and retired CAs.
     lineage: Vec<String>,
 }
 
 impl NewClient {
-    /// Signs a certificate that is valid for `ttl`, or else for the days of the subject.
+    /// Creates a key and signs a client certificate that is valid for `ttl`, or else for
+    /// `subject.days`.
     pub(crate) fn sign(
         dir: &Path,
         subject: &Subject,
@@ -66,19 +67,21 @@ impl NewClient {
         Ok(NewClient { certificate, key, authorities, serial, record, lineage })
     }
 
-    /// Whether a file holds only CAs of this cluster, present or earlier ones.
+    /// Returns whether the PEM text `authorities` holds only current or retired CAs of this
+    /// cluster.
     pub(crate) fn supersedes(&self, authorities: &str) -> bool {
         let found = Bundle::parse(authorities);
         found.is_ok_and(|found| found.0.iter().all(|ca| self.lineage.contains(&ca.key)))
     }
 
-    /// Leaves the record for the node.
+    /// Writes the certificate's record to a spool file, which the running node adds to the ledger.
     pub(crate) fn put_on_record(&self, dir: &Path) -> Result<(), Report> {
         spool(dir, &self.serial, &self.record)
     }
 }
 
-/// The new CA signs as soon as every node trusts it.
+/// Returns the file name of the CA key that signs client certificates. During a rotation, the new
+/// CA signs as soon as every node trusts it.
 fn key_file(dir: &Path, ledger: &Ledger) -> &'static str {
     let trusted = ledger.rotation.as_ref().filter(|it| it.phase >= Phase::Trusted);
     let new = trusted.and_then(|it| Ca::parse(&it.new).ok()).map(|ca| ca.key);
@@ -88,7 +91,7 @@ fn key_file(dir: &Path, ledger: &Ledger) -> &'static str {
     }
 }
 
-/// The serial number and the record of a client's certificate.
+/// Returns the hexadecimal serial number and the ledger entry of a client certificate.
 pub(super) fn record_of(certificate: &CertificateFacts, ca: &Ca) -> (String, Client) {
     let client = Client {
         name: certificate.common_name.clone(),

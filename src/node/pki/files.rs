@@ -9,16 +9,17 @@ use kat_proto::paths::{unless_missing, with_suffix};
 use kat_proto::small_file;
 use kat_server::process::may_block;
 
-/// The size limit of a file of the directory.
+/// The maximum size of a file in `pki/`, in bytes.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// The mode of a certificate.
+/// The permission bits of a certificate file.
 pub(super) const PUBLIC: u32 = 0o644;
-/// The mode of a key.
+/// The permission bits of a private key file.
 pub(super) const SECRET: u32 = 0o600;
 
-/// Replaces files of one directory, in their order. All are written before the first is renamed,
-/// so a full disk changes none, and a reader hardly ever sees a mixture.
+/// Replaces files of one directory in the given order; each tuple is a path, a text and a mode. All
+/// are written before the first is renamed, so a full disk changes none, and a reader rarely sees a
+/// mix of old and new files.
 pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     let directory = files.first().and_then(|(path, ..)| path.parent()).unwrap_or(Path::new("."));
     pinned::create_dir_all(directory)?;
@@ -32,7 +33,7 @@ pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     may_block(|| synced::sync_directory(directory))
 }
 
-/// The name of a file while it is written.
+/// Returns the temporary path at which a file is written before it is renamed.
 pub(super) fn staged(path: &Path) -> PathBuf {
     with_suffix(path, ".new")
 }

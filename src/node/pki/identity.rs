@@ -8,17 +8,17 @@ use sha2::{Digest as _, Sha256};
 
 use kat_wire::api::CertificateFacts;
 
-/// A name in the certificate of every node, and of no client.
+/// A DNS name that is in every node certificate, and in no client certificate.
 pub(crate) const NODE_NAME: &str = "node.kat.internal";
 
-/// How much earlier than now a certificate becomes valid: clocks differ.
+/// How many seconds a certificate's validity is backdated, to allow for clock skew.
 pub(super) const BACKDATED_SECONDS: i64 = 3600;
 
-/// A serial number: this mark, the time of issue in five bytes, and random bytes.
+/// The prefix of kat's serial numbers. The time of issue follows in five bytes, then random bytes.
 const MARK: &[u8; 4] = b"kat1";
 const SERIAL_BYTES: usize = 20;
 
-/// The kind of owner of a certificate.
+/// Whether a certificate belongs to a node or to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
     Node,
@@ -34,7 +34,7 @@ impl Holder {
     }
 }
 
-/// Makes the serial number of a certificate that is issued at this time.
+/// Creates a serial number that encodes the time of issue, in seconds since 1970.
 pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error> {
     let mut serial = [0; SERIAL_BYTES];
     serial[..4].copy_from_slice(MARK);
@@ -43,9 +43,9 @@ pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error
     Ok(serial)
 }
 
-/// The time of issue, in seconds since 1970. Without one in the serial number, a node's
-/// certificate is from an older version, which has backdated it. A client's may be from another
-/// tool, so the earliest possible time counts.
+/// Returns a certificate's time of issue, in seconds since 1970. If the serial number lacks the
+/// time, a node certificate is from an older version, which backdated it. A client certificate may
+/// be from another tool, so the start of its validity is used.
 pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
     let serial = certificate.serial();
     if serial.len() == SERIAL_BYTES && serial.starts_with(MARK) {

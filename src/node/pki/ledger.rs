@@ -1,8 +1,8 @@
 //! [`Ledger`]: the issued and revoked certificates of a cluster, and the rotation of its CA.
 //!
 //! Every node has a copy in a file, and the store has one. Copies are merged, and a merge never
-//! takes a revocation or a step of a rotation back, in whatever order copies meet. So neither a
-//! deleted key nor an old snapshot undoes anything. The ledger holds no secret.
+//! undoes a revocation or a rotation step, whatever the order of the merges. So neither a deleted
+//! store key nor an old snapshot undoes anything. The ledger holds no secret.
 //!
 //! Release 0.2.0 drops the fields that it does not know, and the other nodes write them again.
 
@@ -14,17 +14,18 @@ use super::bundle::Ca;
 use super::identity::{self, Holder};
 use kat_wire::api::CertificateFacts;
 
-/// The most client certificates on record; then those that expire first are dropped. A
-/// revocation does not need the record.
+/// The maximum number of client certificates in the ledger. Beyond it, those that expire first are
+/// dropped. Revoking a certificate does not need its ledger entry.
 const CLIENTS_MAX: usize = 1000;
 
-/// How far the times of a removal and of a rotation right after it may be out of order.
+/// The clock skew, in seconds, allowed between a node's removal and a CA rotation right after it.
 const CLOCK_SECONDS: i64 = 2;
 
-/// How long after an interrupted `rotate-ca` the same command counts as its repetition.
+/// For how many seconds after an interrupted `rotate-ca` a new run resumes the same rotation.
 const REPEATED_WITHIN_SECONDS: i64 = 30 * 24 * 3600;
 
-/// The shared state. Times are seconds since 1970, and keys are named by their hashes.
+/// The cluster's issued and revoked certificates and its CA rotation, replicated to all nodes.
+/// Times are seconds since 1970, and keys are identified by their hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Ledger {
@@ -40,53 +41,55 @@ pub(crate) struct Ledger {
     pub(crate) retired: BTreeSet<String>,
     /// The keys that nodes had before a rotation, each with the member id.
     pub(crate) node_keys: BTreeSet<(String, String)>,
-    /// Those of them that their nodes have replaced, each with the next key. They are refused,
-    /// whatever CA has certified them: nodes of 0.2.0 keep their keys until they are upgraded.
+    /// Maps each node key that was replaced in a rotation to the next key. A replaced key is
+    /// refused whichever CA certified it, because nodes of 0.2.0 keep their keys until upgraded.
     pub(crate) replaced_keys: BTreeMap<String, String>,
     /// The certificate of each new CA with its endorsement (`succession.rs`), as PEM.
     pub(crate) successors: BTreeMap<String, String>,
 }
 
-/// A client certificate.
+/// The ledger's entry for an issued client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Client {
     pub(crate) name: String,
     pub(crate) issued: i64,
     pub(crate) expires: i64,
-    /// The key of its CA.
+    /// The key hash of the CA that signed the certificate.
     pub(crate) authority: String,
 }
 
-/// Revokes the certificates of a name that were issued until some time.
+/// A revocation of all certificates with one name that were issued up to a cutoff time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Revocation {
-    /// The time for client certificates.
+    /// The cutoff for client certificates, in seconds since 1970.
     pub(crate) clients: i64,
-    /// The time for node certificates; 0 if the name is that of a member.
+    /// The cutoff for node certificates, in seconds since 1970; 0 if a member has the name.
     pub(crate) nodes: i64,
 }
 
-/// Revokes the node certificates of a removed member.
+/// A revocation of the node certificates of a removed member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RemovedNode {
     pub(crate) name: String,
-    /// When it was removed. Later certificates are those of a node that has joined since.
+    /// When the member was removed. Later certificates with its name belong to a node that has
+    /// joined since.
     pub(crate) at: i64,
-    /// The keys of nodes that had joined under its name by then, to replace it.
+    /// The key hashes of replacement nodes that had already joined under the same name. Their
+    /// certificates stay valid.
     pub(crate) spared: BTreeSet<String>,
-    /// Whether such a node has a key that is not known. Then nothing can be revoked.
+    /// Whether a replacement node with the same name has an unknown key. If so, nothing is revoked.
     pub(crate) is_ambiguous: bool,
 }
 
 /// The replacement of one CA by the next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rotation {
-    /// Counts the rotations of the cluster.
+    /// The number of this rotation in the cluster, starting at 1.
     pub(crate) number: u32,
-    /// When it began.
+    /// When the rotation began, in seconds since 1970.
     pub(crate) began: i64,
-    /// The old CA and the new one, as PEM.
+    /// The old CA's certificate as PEM; `new` is the new CA's certificate.
     pub(crate) old: String,
     pub(crate) new: String,
     pub(crate) phase: Phase,
@@ -94,23 +97,23 @@ pub(crate) struct Rotation {
     pub(crate) finishes: bool,
     /// The progress of each member, by id.
     pub(crate) members: BTreeMap<String, Progress>,
-    /// When a command last waited for its end.
+    /// When a `rotate-ca` command last waited for the rotation to end, in seconds since 1970.
     #[serde(default)]
     pub(crate) awaited: Option<i64>,
-    /// Whether a command has reported its end to the operator.
+    /// Whether a command has reported the end of the rotation to the operator.
     #[serde(default)]
     pub(crate) is_reported: bool,
 }
 
-/// The state of a rotation in the cluster. A phase ends when every member has done its step.
+/// The cluster-wide phase of a CA rotation. A phase ends when every member has completed its step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Phase {
-    /// Nodes add the new CA to those that they trust, and receive its key.
+    /// Nodes add the new CA to their trusted CAs, and receive its private key.
     Announced,
-    /// All nodes trust both CAs. The new one signs for clients.
+    /// All nodes trust both CAs. The new CA signs client certificates.
     Trusted,
-    /// Nodes take certificates of the new CA.
+    /// Nodes replace their certificates with certificates from the new CA.
     Switching,
     /// Nodes drop the old CA.
     Done,
@@ -120,28 +123,28 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Step {
-    /// It trusts both CAs, and waits for the new key.
+    /// The node trusts both CAs, and waits for the new CA's private key.
     Trusts,
-    /// It has the new key.
+    /// The node has the new CA's private key.
     HasKey,
-    /// Its certificate is from the new CA.
+    /// The node's certificate is from the new CA.
     Switched,
-    /// It trusts only the new CA.
+    /// The node trusts only the new CA.
     Dropped,
 }
 
-/// The progress of one member. Of two reports, the greater one is the newer.
+/// One member's reported progress in a CA rotation. Of two reports, the greater is the newer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) step: Step,
-    /// Counts the reports of the member.
+    /// The sequence number of this report among the member's reports.
     pub(crate) report: u32,
-    /// Its join port, where it receives the new key.
+    /// The URL of the member's join port, where it receives the new CA's private key.
     pub(crate) url: String,
 }
 
 impl Ledger {
-    /// Adds what another copy knows.
+    /// Merges another copy of the ledger into this one.
     pub(crate) fn merge(&mut self, other: Ledger) {
         for (serial, client) in other.clients {
             self.record(serial, client);
@@ -181,8 +184,8 @@ impl Ledger {
         }
     }
 
-    /// Adds a rotation. Of two different ones the later one goes on. If they began at the same
-    /// time, the other one has never left its first phase, for which every member must agree.
+    /// Merges a CA rotation. Of two different rotations, the later one continues. If they began
+    /// concurrently, the other one never left its first phase, because that needs every member.
     pub(crate) fn merge_rotation(&mut self, theirs: Rotation) {
         let Some(ours) = &mut self.rotation else {
             self.rotation = Some(theirs);
@@ -220,14 +223,15 @@ impl Ledger {
         }
     }
 
-    /// Whether the certificate is revoked that a client got at some time.
+    /// Returns whether a client certificate with this name and time of issue is revoked.
     pub(crate) fn revokes_client(&self, name: &str, issued: i64) -> bool {
         self.revoked.get(name).is_some_and(|it| issued <= it.clients)
     }
 
-    /// Revokes the certificates that a name has until now, whether they are on record or not.
+    /// Revokes all certificates issued for `name` until `now`, including those that the ledger
+    /// lacks.
     pub(crate) fn revoke(&mut self, name: &str, includes_nodes: bool, now: i64) {
-        // The node that has issued one may have a clock that is ahead.
+        // The node that issued a certificate may have a clock that is ahead.
         let recorded = self.clients.values().filter(|it| it.name == name).map(|it| it.issued);
         let until = recorded.fold(self.issue_time(name, now), i64::max);
         let revocation = self.revoked.entry(name.to_owned()).or_default();
@@ -244,17 +248,17 @@ impl Ledger {
         removed.chain(revoked).map(|time| time.saturating_add(1)).fold(now, i64::max)
     }
 
-    /// The rotation that has not reached its last phase.
+    /// Returns the CA rotation, unless there is none or it has reached its last phase.
     pub(crate) fn open_rotation(&self) -> Option<&Rotation> {
         self.rotation.as_ref().filter(|rotation| rotation.phase < Phase::Done)
     }
 
-    /// Whether the CA with this key is no longer trusted.
+    /// Returns whether the CA with the key hash `key` is no longer trusted.
     pub(crate) fn has_retired(&self, key: &str) -> bool {
         self.retired.iter().any(|pem| Ca::parse(pem).is_ok_and(|ca| ca.key == key))
     }
 
-    /// Whether the CA with this key occurs here.
+    /// Returns whether the ledger refers to the CA with the key hash `key`.
     pub(crate) fn mentions(&self, key: &str) -> bool {
         let mut rotated = self.rotation.iter().flat_map(|it| [&it.old, &it.new]);
         self.clients.values().any(|client| client.authority == key)
@@ -262,7 +266,7 @@ impl Ledger {
             || self.has_retired(key)
     }
 
-    /// Whether a node had this key before a rotation.
+    /// Returns whether `key` is the hash of a key that a node had before a CA rotation.
     pub(crate) fn is_old_key(&self, key: &str) -> bool {
         self.node_keys.iter().any(|(known, _)| known == key)
     }
@@ -273,7 +277,7 @@ impl Ledger {
         keys.filter(|key| !self.replaced_keys.contains_key(*key)).cloned().collect()
     }
 
-    /// A key of a node, and the keys that have replaced it.
+    /// Returns a node's key hash, followed by the hashes of the keys that have replaced it.
     pub(crate) fn with_later_keys(&self, key: String) -> Vec<String> {
         let keys = std::iter::successors(Some(key), |key| self.replaced_keys.get(key).cloned());
         keys.take(self.replaced_keys.len() + 1).collect()
@@ -283,14 +287,14 @@ impl Ledger {
     pub(crate) fn exposed_to(&self) -> Vec<String> {
         let has_had_key = |id: &str, node: &RemovedNode| {
             let Some(rotation) = &self.rotation else { return true };
-            // One without a step has left before the rotation, or has joined after it.
+            // A node without a step left before the rotation, or joined after it.
             rotation.step_of(id).is_some() || node.at > rotation.began + CLOCK_SECONDS
         };
         let nodes = self.removed.iter().filter(|(id, node)| has_had_key(id, node));
         nodes.map(|(_, node)| node.name.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Moves the rotation on as far as all these members have come.
+    /// Advances the CA rotation past each phase whose step all `members` have completed.
     pub(crate) fn advance(&mut self, members: &[String]) {
         let Some(rotation) = &mut self.rotation else { return };
         let Some(Some(step)) = members.iter().map(|id| rotation.step_of(id)).min() else { return };
@@ -328,8 +332,8 @@ impl Rotation {
         self.members.get(member).map(|progress| progress.step)
     }
 
-    /// Whether it has ended after its command was interrupted, so that the next command is a
-    /// repetition.
+    /// Returns whether the rotation ended after its command was interrupted. The next command then
+    /// reports this rotation instead of beginning a new one.
     pub(crate) fn is_unreported(&self, now: i64) -> bool {
         let is_recent = |at: i64| now.saturating_sub(at) < REPEATED_WITHIN_SECONDS;
         self.phase == Phase::Done && !self.is_reported && self.awaited.is_some_and(is_recent)

@@ -42,7 +42,7 @@ const FILES: [(&str, u32); 7] = [
     (ACCESS, PUBLIC),
 ];
 
-/// The certificates of a node. The keys stay in their files.
+/// A node's `pki/` directory, with its parsed node and CA certificates. Private keys stay on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Pki {
     dir: PathBuf,
@@ -57,9 +57,9 @@ pub(crate) struct NodeTls {
     pub(crate) clients: Tls,
     /// For connections that other members open.
     pub(crate) members: Tls,
-    /// For nodes that join: they have no certificate yet.
+    /// For the join port, whose callers have no certificate yet.
     pub(crate) joining: Tls,
-    /// For connections that this node opens to others.
+    /// For connections that this node opens to other nodes.
     pub(crate) others: ClientTls,
 }
 
@@ -72,7 +72,7 @@ impl Pki {
         Ok(Pki { dir: dir.to_owned(), authority, node })
     }
 
-    /// Tells whether [`Pki::prepare`] would write no file.
+    /// Returns whether [`Pki::prepare`] would write no file.
     pub(crate) fn is_prepared(dir: &Path, subject: &Subject) -> bool {
         let now = Timestamp::now();
         Pki::open(dir).is_ok_and(|pki| {
@@ -80,8 +80,8 @@ impl Pki {
         })
     }
 
-    /// Makes what is missing, and renews the certificate of the node if it is due. Only a node
-    /// that is alone may make a CA: others would not accept its certificates.
+    /// Creates missing certificates, and renews the node certificate if it is due. Only a cluster's
+    /// sole member may set `may_create`: other nodes would not accept certificates from a new CA.
     pub(crate) fn prepare(
         dir: &Path,
         cluster: &str,
@@ -124,14 +124,15 @@ impl Pki {
     fn is_due(&self, subject: &Subject, now: Timestamp) -> bool {
         let CertificateFacts { not_before, not_after, .. } = self.node;
         let is_old = now.as_second() >= not_before + (not_after - not_before) / 3 * 2;
-        // Made while the clock was ahead: others do not accept it yet.
+        // Issued while the clock was ahead: other nodes do not accept it yet.
         let is_early = now.as_second() < not_before;
         let has_hosts = subject.hosts.iter().all(|host| self.node.hosts.contains(host));
         is_old || is_early || !has_hosts || !self.may_keep_key(subject)
     }
 
-    /// Whether the certificate shows that the key belongs to this node, under the present CA. Any
-    /// other key may be in a copy of the files that a rotation was to make worthless.
+    /// Returns whether a renewal may reuse the node key: the current CA must have certified it for
+    /// this node. Any other key may be in a leaked copy of the files that a rotation should
+    /// invalidate.
     fn may_keep_key(&self, subject: &Subject) -> bool {
         self.node.common_name == subject.name
             && self.node.is_signed_by(&self.authority.facts)
@@ -178,21 +179,21 @@ impl Pki {
         require(&self.dir.join(AUTHORITY_KEY))
     }
 
-    /// Makes a certificate for the sender of a request, as PEM.
+    /// Signs a certificate for a certificate signing request, and returns it as PEM.
     pub(crate) fn sign_request(&self, request: &str, subject: &Subject) -> Result<String, Report> {
         let terms = terms(&self.dir, subject, Timestamp::now());
         let certificate = signer(&self.dir)?.sign_request(request, subject, terms);
         certificate.map_err(|why| bad_request(&why))
     }
 
-    /// The hash of the key in a certificate request, which its sender has signed.
+    /// Verifies a certificate signing request, and returns the hash of its public key.
     pub(crate) fn requester(request: &str) -> Result<String, Report> {
         requester(request).map_err(|why| bad_request(&why))
     }
 
-    /// TLS for a command that asks other nodes, while this one does not run. The certificate of the
-    /// node may have expired, and the command changes nothing there: it makes one for itself, in
-    /// this file.
+    /// Returns client TLS for a command that calls other nodes while this node is stopped. The node
+    /// certificate may have expired, and the command must not change `dir`, so a temporary
+    /// certificate is written to `file`.
     pub(crate) fn for_command(
         dir: &Path,
         subject: &Subject,
@@ -259,7 +260,8 @@ pub(crate) struct NewNode {
 }
 
 impl NewNode {
-    /// Uses the key of an earlier attempt under the same CA, or makes one. Nothing is written.
+    /// Reuses the key of an earlier join attempt under the same CA, or generates a key. Writes
+    /// nothing.
     pub(crate) fn begin(dir: &Path, authority: &str) -> Result<NewNode, Report> {
         let path = dir.join(NODE_KEY);
         let known = optional(&path)?;
@@ -272,12 +274,12 @@ impl NewNode {
         Ok(NewNode { key })
     }
 
-    /// Makes a key that no earlier node has had.
+    /// Generates a new key, without reusing that of an earlier join attempt.
     pub(crate) fn fresh() -> Option<NewNode> {
         KeyPair::generate().ok().map(|key| NewNode { key })
     }
 
-    /// The hash of its public key, by which the cluster recognises the node.
+    /// Returns the hash of the node's public key, by which the cluster recognises the node.
     pub(crate) fn id(&self) -> String {
         key_hash(&self.key)
     }
@@ -289,8 +291,8 @@ impl NewNode {
         request.map_err(|why| bad_request(&why))
     }
 
-    /// Writes the key, before the cluster learns of it. Files of another cluster are moved into
-    /// a directory of their own.
+    /// Writes the node key and the CA certificate, before the cluster learns of the key. Files of
+    /// another cluster are moved into a subdirectory.
     pub(crate) fn write_key(&self, dir: &Path, authority: &str) -> Result<(), Report> {
         // A certificate of the same CA differs if one of the nodes has renewed it.
         let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
@@ -306,7 +308,7 @@ impl NewNode {
         write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
     }
 
-    /// Writes what the cluster has answered.
+    /// Writes the node certificate and the CA's private key that the cluster has sent.
     pub(crate) fn write_certificate(
         &self,
         dir: &Path,
@@ -325,7 +327,7 @@ pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
     Ok(hex::encode(Sha256::digest(&facts.der)))
 }
 
-/// Copies the files of a node, as many as there are.
+/// Copies the keys, certificates and ledger of a node, skipping the files that do not exist.
 pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
     for (name, mode) in FILES {
         if let Some(text) = optional(&from.join(name))? {
@@ -335,7 +337,8 @@ pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// Moves the files of a removed node into a directory below, and returns that if there were any.
+/// Moves a removed node's `pki/` files into a subdirectory. Returns the subdirectory; `None` if
+/// there were no files.
 pub(crate) fn retire(dir: &Path) -> Result<Option<PathBuf>, Report> {
     let has_files = FILES.iter().any(|(name, _)| dir.join(name).exists());
     has_files.then(|| set_aside(dir).map_err(|why| disk("move the keys in", dir, &why))).transpose()
@@ -350,7 +353,7 @@ pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
         delete(&dir.join(name).with_extension("new"))?;
     }
     spooled(dir).iter().try_for_each(|(path, _)| delete(path))?;
-    // It stays if it holds files of an earlier cluster.
+    // The directory stays if it holds files of an earlier cluster.
     pinned::remove_dir(dir).ok();
     Ok(())
 }
@@ -364,7 +367,7 @@ fn set_aside(dir: &Path) -> io::Result<PathBuf> {
     Ok(old)
 }
 
-/// Signs a new certificate for the node. It keeps its key, unless that has to be replaced.
+/// Signs a new certificate for the node. The node keeps its key, unless the key must be replaced.
 pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
     if !Pki::open(dir).is_ok_and(|pki| pki.may_keep_key(subject)) {
         return replace_key(dir, subject, now);
@@ -375,8 +378,8 @@ pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(),
     Ok(())
 }
 
-/// Gives the node a new key and its certificate. After a crash between the two files, the
-/// certificate is due.
+/// Gives the node a new key and certificate. After a crash between the two files, the certificate
+/// is due for renewal.
 pub(super) fn replace_key(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
     let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
     let (certificate, key) = (sign(dir, subject, &key, now)?, key.serialize_pem());
@@ -396,7 +399,7 @@ fn log_certificate(dir: &Path, subject: &Subject) {
     tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
 }
 
-/// The terms of a node certificate that no earlier revocation of its name covers.
+/// Returns the times for a new node certificate, issued after every revocation of its name.
 fn terms(dir: &Path, subject: &Subject, now: Timestamp) -> Terms {
     let ledger = Saved::read(dir).unwrap_or_default().ledger;
     Terms { issued: ledger.issue_time(&subject.name, now.as_second()), ..Terms::of(subject, now) }

@@ -1,4 +1,4 @@
-//! The names of the files in the directory of certificates, and the failures to use them.
+//! The file names in `pki/`, helpers to read and write the files, and their errors.
 
 use std::path::Path;
 
@@ -59,7 +59,8 @@ pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
     Kind::CERTIFICATES.report(what, fix).because(why)
 }
 
-/// A node cannot make a CA that the other nodes accept.
+/// Returns the error for unusable CA files. They must be copied, because the other nodes would not
+/// accept a new CA.
 pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
     let what = format!("the CA in {} cannot be used", dir.display());
     let fix = format!(
@@ -70,7 +71,7 @@ pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
     Kind::CERTIFICATES.report(what, fix).because(why)
 }
 
-/// The files of this node are a copy from before a rotation.
+/// Returns the error for a node whose `pki/` files are a copy from before a CA rotation.
 pub(super) fn retired_authority(dir: &Path) -> Report {
     let what =
         format!("the CA in {} was replaced, and its certificates are refused", dir.display());

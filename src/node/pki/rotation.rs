@@ -1,8 +1,8 @@
-//! The steps of a rotation in the files of one node.
+//! Performs the steps of a CA rotation on the `pki/` files of one node.
 //!
-//! [`follow`] brings the files to the state that the ledger asks for, from any state that a crash
-//! may have left. A node never drops the CA that signs for it, and never uses a new CA whose key
-//! it lacks: a ledger from a snapshot may be newer than the files.
+//! [`follow`] brings the files to the state that the ledger requires, from any state that a crash
+//! may have left. A node never drops the CA that signs for it, and never uses a new CA whose key it
+//! lacks: a ledger from a snapshot may be newer than the files.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub(super) fn begin(dir: &Path, cluster: &str, ledger: &Ledger) -> Result<Rotati
     let now = Timestamp::now();
     let number = ledger.rotation.as_ref().map_or(0, |last| last.number) + 1;
     let own = current(dir)?;
-    // The text of an abandoned rotation, by which the ledger recognises the same old CA.
+    // Reuse an abandoned rotation's PEM text, because the ledger compares old CAs by their text.
     let is_own = |pem: &&String| Ca::parse(pem).is_ok_and(|ca| ca.key == own.key);
     let abandoned = ledger.open_rotation().map(|it| &it.old).filter(is_own);
     let old = abandoned.unwrap_or(&own.pem).clone();
@@ -38,7 +38,7 @@ pub(super) fn begin(dir: &Path, cluster: &str, ledger: &Ledger) -> Result<Rotati
     Ok(Rotation::new(number, now.as_second(), old, new))
 }
 
-/// Gives a node that is alone a CA in place of a retired one, and trusts no other.
+/// Replaces the retired CA of a cluster's sole member with a new CA, and trusts only the new CA.
 pub(super) fn start_over(dir: &Path, cluster: &str, node: &Subject) -> Result<(), Report> {
     let now = Timestamp::now();
     let key = KeyPair::generate().map_err(|why| bad_authority(dir, &why))?;
@@ -53,7 +53,7 @@ pub(super) fn start_over(dir: &Path, cluster: &str, node: &Subject) -> Result<()
     replace_key(dir, node, now)
 }
 
-/// The key of this node, if it must not outlive the last rotation.
+/// Returns the hash of this node's key if the key predates the last rotation and must be replaced.
 pub(super) fn old_key(dir: &Path, ledger: &Ledger) -> Option<String> {
     let (rotation, pki) = (ledger.rotation.as_ref()?, Pki::open(dir).ok()?);
     let (old, key) = (Ca::parse(&rotation.old).ok()?, pki.node_key());
@@ -81,8 +81,8 @@ pub(super) fn key_of_new(dir: &Path, new: &Ca) -> Result<Option<String>, Report>
     found.map(|path| require(&path)).transpose()
 }
 
-/// Does the steps that the ledger asks for. Returns the last one that is done; `None` if there is
-/// no rotation, or if it is about another CA.
+/// Performs the rotation steps that the ledger requires. Returns the last completed step; `None` if
+/// there is no rotation, or if it concerns another CA.
 pub(super) fn follow(dir: &Path, ledger: &Ledger, node: &Subject) -> Result<Option<Step>, Report> {
     let Some(rotation) = &ledger.rotation else { return Ok(None) };
     let parse = |pem: &str| Ca::parse(pem).map_err(|why| bad_authority(dir, &why));

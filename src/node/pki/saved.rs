@@ -1,7 +1,7 @@
-//! [`Saved`]: the content of `access.json`, and the records that commands leave beside it.
+//! [`Saved`]: the content of `access.json`, and the spool files that commands write beside it.
 //!
-//! Only the running node writes `access.json`. `kat-agent cert` works without it, so it writes a
-//! file for each certificate, which the node takes into the ledger.
+//! Only the running node writes `access.json`. `kat-agent cert` also works while the node is
+//! stopped, so it writes a spool file for each certificate, which the node adds to the ledger.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,35 +14,35 @@ use super::ledger::{Client, Ledger};
 use super::reports::{ACCESS, optional, write};
 use kat_server::errors::{Kind, Report};
 
-/// The start of the names of the files that commands write.
+/// The name prefix of the spool files, each of which records one issued client certificate.
 const SPOOLED: &str = "issued-";
 
-/// The state of one node.
+/// The content of a node's `access.json`: the certificate ledger, and the members that it has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Saved {
     pub(crate) ledger: Ledger,
-    /// The id of the raft cluster that `members` are of.
+    /// The id of the raft cluster to which `members` belong.
     pub(crate) cluster: String,
     /// The members that this node has seen, by id. The store forgets the name of a removed one.
     pub(crate) members: BTreeMap<String, KnownNode>,
-    /// The copy of the node's record (`data_dir/copy.rs`).
+    /// A copy of the node's `kat-state.json` and of its peers (`data_dir/copy.rs`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<serde_json::Value>,
 }
 
-/// A member.
+/// The name and key of a member, kept to revoke its certificate after its removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct KnownNode {
-    /// Its name; empty if it is not known.
+    /// The node's name; empty if it is not known.
     pub(crate) name: String,
-    /// The hash of its key.
+    /// The hash of the node's public key, if it is known.
     pub(crate) key: Option<String>,
 }
 
 impl Saved {
-    /// Reads the file. Without one, the state is empty.
+    /// Reads `access.json`. A missing file gives the empty state.
     pub(crate) fn read(dir: &Path) -> Result<Saved, Report> {
         let path = dir.join(ACCESS);
         let Some(text) = optional(&path)? else { return Ok(Saved::default()) };
@@ -59,9 +59,10 @@ impl Saved {
     }
 }
 
-/// Reads the ledger for a command, with the certificates that the node has not taken in yet.
+/// Reads the ledger for a command, including the spooled certificates that the node has not added
+/// yet.
 pub(crate) fn read_ledger(dir: &Path) -> Result<Ledger, Report> {
-    // In this order: the node deletes a record only after it has written the ledger.
+    // Read the spool files first: the node deletes one only after it has written the ledger.
     let records = spooled(dir);
     let mut ledger = Saved::read(dir)?.ledger;
     for (_, (serial, client)) in records {
@@ -70,13 +71,14 @@ pub(crate) fn read_ledger(dir: &Path) -> Result<Ledger, Report> {
     Ok(ledger)
 }
 
-/// Leaves the record of a certificate for the node.
+/// Writes a spool file for an issued client certificate, which the running node adds to the ledger.
 pub(super) fn spool(dir: &Path, serial: &str, client: &Client) -> Result<(), Report> {
     let text = serde_json::to_string(&(serial, client)).expect("a record is plain data");
     write(&dir.join(format!("{SPOOLED}{serial}.json")), &text, PUBLIC)
 }
 
-/// The records that commands have left, with their files and serial numbers.
+/// Reads the spool files. Returns each file's path, with the certificate's serial number and ledger
+/// entry.
 pub(super) fn spooled(dir: &Path) -> Vec<(PathBuf, (String, Client))> {
     let record = |entry: fs::DirEntry| {
         entry.file_name().to_str()?.strip_prefix(SPOOLED)?.strip_suffix(".json")?;

@@ -1,4 +1,4 @@
-//! Finds the CA that signs, creates the first one, and renews a CA whose time is over.
+//! Finds the CA that signs, creates the first CA, and renews a CA certificate that has expired.
 //!
 //! The key decides which certificate in `ca.crt` signs, so the two files need not change at the
 //! same moment.
@@ -16,17 +16,18 @@ use super::reports::{
 };
 use kat_server::errors::{Kind, Report};
 
-/// A CA that has less time left is renewed. The status has asked for a rotation long before.
+/// A CA certificate with fewer seconds of validity left is renewed. The status recommends a
+/// rotation long before that.
 const LEFT_SECONDS_MIN: i64 = SECONDS_OF_DAY;
 
-/// The CA whose key is `ca.key`; the first one if that key cannot be read.
+/// Returns the CA whose key is `ca.key`, or the first CA in `ca.crt` if that key cannot be read.
 pub(super) fn current(dir: &Path) -> Result<Ca, Report> {
     let bundle = Bundle::read(dir)?;
     let own = hash_of_key(&dir.join(AUTHORITY_KEY)).and_then(|key| bundle.find(&key));
     Ok(own.unwrap_or(&bundle.0[0]).clone())
 }
 
-/// The hash of the key in a file, if there is one.
+/// Returns the public key hash of the key pair in a file; `None` if it is missing or invalid.
 pub(super) fn hash_of_key(path: &Path) -> Option<String> {
     Some(key_hash(&KeyPair::from_pem(&optional(path).ok()??).ok()?))
 }
@@ -36,7 +37,7 @@ pub(super) fn signer(dir: &Path) -> Result<Authority, Report> {
     Ok(signer_with(dir, AUTHORITY_KEY)?.0)
 }
 
-/// The CA whose key is in this file.
+/// Returns the signer and the certificate of the CA whose private key is in `key_file`.
 pub(super) fn signer_with(dir: &Path, key_file: &str) -> Result<(Authority, Ca), Report> {
     let (bundle, key) = (Bundle::read(dir)?, require(&dir.join(key_file))?);
     let pair = KeyPair::from_pem(&key).map_err(|why| bad_authority(dir, &why))?;
@@ -72,9 +73,9 @@ pub(super) fn original(dir: &Path, ca: &Ca) -> Option<Ca> {
     (original.key == ca.key).then_some(original)
 }
 
-/// Renews the certificate of a CA that ends, has ended or has not begun. Its name and key stay,
-/// so each node does that by itself, when nodes can no longer connect to agree on anything.
-/// If a wrong clock was the cause, the original comes back once the clock is right.
+/// Renews a CA certificate that is about to expire, has expired or is not yet valid. The name and
+/// key do not change, so each node can renew on its own when the nodes can no longer connect. If a
+/// wrong clock was the cause, the original certificate is restored once the clock is right.
 pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
     // Files that cannot be read are reported where they are used.
     let Ok(ca) = current(dir) else { return Ok(()) };
@@ -97,7 +98,7 @@ pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
     Ok(())
 }
 
-/// Tells whether [`keep_valid`] has nothing to do for the current CA.
+/// Returns whether [`keep_valid`] would leave the current CA unchanged.
 pub(super) fn is_kept_valid(dir: &Path, ca: &Ca, now: Timestamp) -> bool {
     is_valid_at(ca, now) && original(dir, ca).is_none_or(|it| !is_valid_at(&it, now))
 }
@@ -126,7 +127,7 @@ fn sign_again(dir: &Path, ca: &Ca, now: Timestamp) -> Result<Ca, Report> {
     }
 }
 
-/// Replaces the certificate of a CA in `ca.crt`.
+/// Replaces the certificate of a CA in `ca.crt`, and puts it first in the file.
 fn put_first(dir: &Path, ca: &Ca) -> Result<(), Report> {
     let mut bundle = Bundle::read(dir)?;
     bundle.0.retain(|other| other.key != ca.key);
@@ -134,7 +135,7 @@ fn put_first(dir: &Path, ca: &Ca) -> Result<(), Report> {
     write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
 }
 
-/// The period of a CA, for a message.
+/// Formats a CA's validity period for a message.
 pub(super) fn validity(ca: &Ca) -> String {
     let time = |seconds| Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
     format!("from {} until {}", time(ca.facts.not_before), time(ca.facts.not_after))

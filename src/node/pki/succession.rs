@@ -21,14 +21,15 @@ use super::rotation::key_of_new;
 use super::signer::{current, signer};
 use kat_wire::api::CertificateFacts;
 
-/// The host name of an endorsement. The certificate of a client has none.
+/// The reserved host name that marks a certificate as an endorsement of a new CA. Client
+/// certificates have no host name.
 const SUCCESSOR_NAME: &str = "successor.kat.internal";
 
-/// The most endorsements that are read; their sender is not verified yet.
+/// The maximum number of CA endorsements that are parsed, because their sender is not verified yet.
 const ENDORSEMENTS_MAX: usize = 256;
 
-/// Endorses the new CA, if the ledger lacks that and this node has the keys of both CAs. Returns
-/// the entry for the ledger.
+/// Signs an endorsement of the new CA with the old CA, if the ledger has none and this node has
+/// both keys. Returns the new CA's certificate and the endorsement, both as PEM.
 pub(super) fn endorse(dir: &Path, ledger: &Ledger) -> Option<(String, String)> {
     let rotation =
         ledger.rotation.as_ref().filter(|it| !ledger.successors.contains_key(&it.new))?;
@@ -43,7 +44,7 @@ pub(super) fn endorse(dir: &Path, ledger: &Ledger) -> Option<(String, String)> {
     Some((rotation.new.clone(), signer(dir).ok()?.sign(&subject, &key, terms).ok()?))
 }
 
-/// The CAs that descend from trusted ones by endorsements, as PEM.
+/// Returns, as PEM, the CAs that a chain of endorsements links to one of the `trusted` CAs.
 pub(crate) fn descendants(trusted: Vec<Ca>, successors: &BTreeMap<String, String>) -> String {
     let parse = |(ca, endorsement): (&String, &String)| {
         let (ca, facts) =
@@ -54,7 +55,7 @@ pub(crate) fn descendants(trusted: Vec<Ca>, successors: &BTreeMap<String, String
     let (mut issuers, mut found) = (trusted, String::new());
     while let Some(issuer) = issuers.pop() {
         for (ca, _) in left.extract_if(.., |(_, it)| it.is_signed_by(&issuer.facts)) {
-            // Only the certificate that was checked: the text may have more.
+            // Encode only the verified certificate: the PEM text may contain more.
             found.push_str(&pem_of(&ca.facts.der));
             issuers.push(ca);
         }
