@@ -37,7 +37,7 @@ async fn query(
     Ok(answer.map_err(|why| of_handler(&name, &why))?)
 }
 
-/// Serves the socket until the task is dropped.
+/// Serves the admin socket until the task is dropped.
 pub(crate) async fn serve(local: NodeContext) {
     match listener(&local.paths.data_dir) {
         Ok(listener) => {
@@ -49,7 +49,7 @@ pub(crate) async fn serve(local: NodeContext) {
             // Some responses take long, such as a snapshot.
             serve_calls(listener, routes, CancellationToken::new()).await;
         }
-        // The store matters more than the commands.
+        // Keep running: the store matters more than the local commands.
         Err(error) => {
             let hint = "commands cannot connect to this node";
             tracing::warn!(event = "no_admin_socket", what = error.what, hint, "no admin socket");

@@ -1,4 +1,4 @@
-//! Holds back the clients of a node whose store is not that of its cluster yet.
+//! Delays serving clients until a node's store holds the data of its cluster.
 //!
 //! A node serves clients before it has a quorum. An empty store would answer their serializable
 //! reads with no keys, and without authentication.
@@ -13,7 +13,7 @@ use kat_server::process::Stop;
 use kat_upkeep::old_cluster::is_called;
 use kat_wire::api::Listener;
 
-/// Serves clients, unless the node is about to stop.
+/// Starts serving clients once the node has its cluster's store, unless the node is about to stop.
 pub(super) async fn serve(
     lifecycle: &Lifecycle,
     local: &NodeContext,

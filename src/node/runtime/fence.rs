@@ -9,9 +9,9 @@
 //! - that names this cluster or that member as replaced (`survivors.rs`). A node of another cluster
 //!   at the address, or a copy that was restored elsewhere, stops nothing.
 //!
-//! A revocation does not keep a node from asking. After a rotation in the new cluster, no handshake
-//! on the peer port succeeds; the node then asks on the join port beside it, and trusts the CAs
-//! that descend from its own.
+//! A node whose certificate is revoked can still ask. After a CA rotation in the new cluster, no
+//! handshake on the peer port succeeds; the node then asks on the same host's join port, and trusts
+//! the CAs that descend from its own.
 //!
 //! The node disconnects from raft at once, but answers on its peer port a little longer: old nodes
 //! that cannot reach the new cluster learn it from there.
@@ -44,11 +44,12 @@ use kat_server::config::Config;
 use kat_server::errors::Report;
 use kat_wire::api::{AgentClient, ClientTls, Transport};
 
-/// The pause between two rounds of requests; shorter than an election timeout.
+/// The delay between two rounds of checks for a replaced cluster; shorter than an election timeout.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// The time that a member has to respond.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The time for which the other old nodes can ask; more than one of their rounds takes.
+/// How long a replaced node keeps serving its peer port, so that the other old nodes learn of the
+/// replacement. This is longer than one of their rounds.
 const PASS_ON_FOR: Duration = Duration::from_secs(4);
 
 /// Runs a node until it ends, or until it learns that its cluster was replaced.
@@ -62,7 +63,8 @@ pub(crate) async fn unless_replaced<T>(
     }
 }
 
-/// Returns the reason to exit when the cluster was replaced. The member does not vote then.
+/// Waits until the node learns that its cluster was replaced. Then disconnects the member from
+/// raft, and returns the error to exit with.
 async fn await_replacement(local: NodeContext) -> Report {
     let by = loop {
         match ask_all(&local).await {
@@ -71,7 +73,7 @@ async fn await_replacement(local: NodeContext) -> Report {
         }
     };
     let data_dir = &local.paths.data_dir;
-    // First the file: a signal may end this task at any later point.
+    // Write the file first: a signal may end this task at any later point.
     let recorded = record_replacement(data_dir, &by);
     local.memory.note(|findings| findings.replaced_by = Some(by.clone()));
     local.peers.stop().await;
@@ -87,7 +89,8 @@ async fn await_replacement(local: NodeContext) -> Report {
     report
 }
 
-/// Asks the members that are not connected, and returns the first proof of a replacement.
+/// Queries the disconnected members. Returns the name of the node on which the cluster was
+/// replaced, if a response proves that.
 async fn ask_all(local: &NodeContext) -> Option<String> {
     let me = local.replica.identity().member.0;
     let mut members = local.replica.reader().members();
@@ -96,7 +99,8 @@ async fn ask_all(local: &NodeContext) -> Option<String> {
     asker.replacement(local.replica.identity(), &members).await
 }
 
-/// The parts of a node with which it asks. Its member may be closed.
+/// A client that asks other members whether this node's cluster was replaced, or this node removed.
+/// It also works while the local member is closed.
 #[derive(Clone, Copy)]
 pub(super) struct Asker<'a> {
     pub(super) peers: &'a Transport,
@@ -105,7 +109,8 @@ pub(super) struct Asker<'a> {
 }
 
 impl Asker<'_> {
-    /// Asks these members, and returns the first proof of a replacement.
+    /// Queries `members`. Returns the name of the node on which the cluster was replaced, as soon
+    /// as a response proves that.
     pub(super) async fn replacement(self, own: Identity, members: &[Member]) -> Option<String> {
         let mut requests = FuturesUnordered::new();
         for member in members {
@@ -121,7 +126,7 @@ impl Asker<'_> {
         None
     }
 
-    /// Tells whether a member has removed this node, and revoked its certificate.
+    /// Returns whether `member` has removed this node, and revoked its certificate.
     pub(super) async fn is_expelled(self, own: Identity, member: &Member) -> bool {
         for url in &member.peer_ur_ls {
             if is_authenticated(url) && self.peers.is_expelled_at(url, own, ANSWER_WITHIN).await {
@@ -134,7 +139,7 @@ impl Asker<'_> {
     async fn ask(self, own: Identity, member: &Member, url: &str) -> Option<String> {
         let path = format!("{PAGE}{}?{}", own.cluster, own.member);
         let body = match self.peers.read_route(url, &path, ANSWER_WITHIN).await {
-            // The kind of a failed handshake.
+            // A failed TLS handshake has this error kind.
             Err(why) if why.kind() == ErrorKind::InvalidData => {
                 self.ask_after_rotation(own, url).await
             }
@@ -143,7 +148,8 @@ impl Asker<'_> {
         Answer::parse(&body?, member).ok()?.replacement(member)
     }
 
-    /// Asks the node beside a peer URL, if its CA descends from one that this node trusts.
+    /// Queries the join port on the host of `peer_url`, if its CA descends from a CA that this node
+    /// trusts.
     async fn ask_after_rotation(self, own: Identity, peer_url: &str) -> Option<Bytes> {
         let url = self.config.api_url_beside(peer_url)?.to_string();
         let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;

@@ -5,7 +5,7 @@
 //!   stop:  resign ─ hand over ─ finish open requests ─ flush the store ─ release the lock
 //! ```
 //!
-//! Leadership is given up first, so that no node stays leader that no longer answers.
+//! Leadership is given up first, so that a node that no longer responds does not stay leader.
 //! The store is closed last, so that every acknowledged write is flushed.
 
 use std::collections::BTreeMap;
@@ -50,13 +50,13 @@ use kat_state::{EtcdStore, StateStore};
 use kat_upkeep::Bootstrapped;
 use kat_upkeep::repair::Setup;
 
-/// How long another member may take to take over the raft leadership.
+/// How long a stopping node waits for another member to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
 
-/// What the operator is told once the node is ready.
+/// The details that are shown to the operator once the node is ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ready {
-    /// `metadata.name`.
+    /// The cluster's name, from `metadata.name` in the configuration.
     pub cluster: String,
     /// The cluster's UID.
     pub uid: String,
@@ -64,7 +64,8 @@ pub struct Ready {
     pub node: String,
     /// The URLs for clients.
     pub client_urls: Vec<String>,
-    /// What other commands need as `--data-dir` to find this node, if anything.
+    /// The `--data-dir` that other commands need to find this node; `None` if they find it by
+    /// default.
     pub data_dir: Option<PathBuf>,
 }
 
@@ -73,14 +74,14 @@ pub type OnReady = Box<dyn FnOnce(&Ready) + Send>;
 
 /// A node that is about to start: its listeners are bound and its lock is taken.
 pub(crate) struct Node {
-    /// What the configuration was made from, to read it again at SIGHUP.
+    /// The inputs from which `config` was loaded, kept to reload it on SIGHUP.
     pub(crate) inputs: Inputs,
     pub(crate) config: Config,
     pub(crate) paths: Paths,
     pub(crate) record: Record,
     pub(crate) ports: Ports,
     pub(crate) lock: Lock,
-    /// What is left to do if the node is joining a cluster.
+    /// The join in progress, which `run` completes; `None` if the node is not joining.
     pub(crate) joining: Option<Arc<Joining>>,
 }
 
@@ -144,7 +145,7 @@ impl Node {
             if let Err(report) = joining.finish(member, &config, stop).await {
                 drop(local);
                 lifecycle.stop_serving().await;
-                // Its files are removed now.
+                // The caller is about to remove the member's files.
                 member.peers().refuse_snapshots().await;
                 lifecycle.stop().await;
                 return Err(report);
@@ -194,7 +195,7 @@ fn restart_if_due(outcome: Result<(), Report>, stop: &Stop) -> Result<(), Report
     outcome
 }
 
-/// The member of a node, with all that was needed to open it.
+/// A node's opened member, with the TLS, listeners and repair state that were set up to open it.
 struct Opened {
     member: Member,
     repairs: Repairs,
@@ -214,7 +215,7 @@ async fn open(
     let (data_dir, settings) = (paths.data_dir.clone(), config.spec.member_settings());
     limit_memory(settings.memory_limit);
     let advise = |report| with_repair(report, &paths.data_dir);
-    // It becomes one line of the log, in which three spaces end a command.
+    // The advice becomes one log line, in which three spaces end a command.
     set_repair(repair(&data_dir).replace('\n', "   "));
     let setup = Setup {
         setting: settings.repair,
@@ -228,7 +229,7 @@ async fn open(
     };
     let mut repairs = Repairs::new(&data_dir, true, setup.clone());
     if !certificates::are_prepared(config, paths) {
-        // The member needs them to open, and a refused start changes no file.
+        // Check the store before writing certificates, because a refused start must change no file.
         let data_dir = data_dir.clone();
         match repairs.blocking(move || Member::check(&data_dir)).await {
             Err(report) if report.is_damage() && repairs.is_possible(Fault::Store) => {}
@@ -274,12 +275,12 @@ struct Serving<'a> {
     state: Arc<EtcdStore>,
     stop: &'a Stop,
     begin: Instant,
-    /// The revision at which the keys of the cluster were last complete.
+    /// The revision at which the cluster's keys were last read and restored; `None` if that failed.
     seen: Option<Revision>,
 }
 
 impl Serving<'_> {
-    /// Takes part in the election until the node is asked to stop.
+    /// Takes part in the KAT Leader election until the node is asked to stop, or its member ends.
     async fn run(mut self, on_ready: OnReady) -> Result<(), Report> {
         let token = self.stop.token.clone();
         let state = Arc::clone(&self.state);
@@ -300,7 +301,7 @@ impl Serving<'_> {
             outcome = self.keep_record(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };
-        // systemd would kill a process that goes on for a repair.
+        // After `Stopping`, systemd would kill a process that restarts itself for a repair.
         if !outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
             notify(&[NotifyState::Stopping]);
         }
@@ -318,7 +319,7 @@ impl Serving<'_> {
         let (record, data_dir) = (&mut self.record, &self.paths.data_dir);
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
         let report = match end {
-            // A node whose old cluster has called it during `init` continues as `kat-agent run`.
+            // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
             End::Failed(report) if record.state == State::InitInProgress && !has_crashed => {
                 record.state = State::Initialised;
                 report
@@ -336,7 +337,8 @@ impl Serving<'_> {
         record.write(data_dir).and(Err(report))
     }
 
-    /// Publishes the member, and brings the keys of the cluster and the record in line.
+    /// Publishes the member's name and URLs, and synchronizes the cluster's keys with
+    /// `kat-state.json`.
     async fn join_cluster(&mut self, state: &EtcdStore) -> Result<(), Report> {
         let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
         let client_urls = urls(self.config.advertised_client_urls());
@@ -364,7 +366,7 @@ impl Serving<'_> {
         self.sync_keys(state).await;
         let is_voter = member.replica().reader().voters().contains(&member.id());
         self.record.state = match self.record.state {
-            // The same `join` goes on with a learner.
+            // A learner stays in this state, so that running `join` again resumes.
             State::JoinInProgress if !is_voter => State::JoinInProgress,
             State::Joined | State::JoinInProgress => State::Joined,
             _ => State::Initialised,
@@ -376,14 +378,14 @@ impl Serving<'_> {
         self.record.write(&self.paths.data_dir)
     }
 
-    /// The keys of the cluster, as the record has them.
+    /// Returns the cluster's UID, name and configuration, as `kat-state.json` has them.
     fn cluster(&self) -> Cluster {
         let Record { uid, cluster_name, cluster_config, .. } = self.record.clone();
         Cluster { uid, stored: Stored { name: cluster_name, cluster_json: cluster_config } }
     }
 
-    /// Restores keys of the cluster (`keys.rs`), and takes a new configuration from the store
-    /// into the record. Returns whether the record has changed.
+    /// Restores the cluster's keys (`keys.rs`), and copies a new configuration from the store into
+    /// the node record. Returns whether the record has changed.
     async fn sync_keys(&mut self, state: &dyn StateStore) -> bool {
         let is_leader = self.record.election_key.is_some();
         let found =
@@ -411,8 +413,8 @@ impl Serving<'_> {
         has_changed
     }
 
-    /// Applies what takes effect at once in a configuration from the store. Returns the
-    /// configuration if the node is to start with it next time, and not with the present one.
+    /// Applies the settings of a stored configuration that take effect immediately. Returns the
+    /// configuration for the next start; `None` if it is unchanged or unusable.
     fn take_config(&self, json: String) -> Option<String> {
         let spec = match Spec::from_cluster_json(&json) {
             Ok(spec) => spec,
@@ -446,8 +448,8 @@ impl Serving<'_> {
         }
     }
 
-    /// Updates the record when the election or the keys of the cluster change. It returns
-    /// only with an error.
+    /// Updates `kat-state.json` when the election, the cluster's keys, the node's address or the
+    /// members change. Returns only with an error.
     async fn keep_record(
         &mut self,
         election: &Election,
@@ -485,7 +487,7 @@ impl Serving<'_> {
                 },
                 () = keys::changed(state, self.seen) => if self.sync_keys(state).await {
                     self.record.write(&self.paths.data_dir)?;
-                    // The copy of the record lies with the keys.
+                    // Wake the task that copies the record into `pki/access.json`.
                     self.access.changed.notify_one();
                 },
                 Ok(()) = moves.changed() => {
@@ -518,7 +520,7 @@ impl Serving<'_> {
     }
 }
 
-/// Lets another voter lead the raft group, so that the others need not elect one.
+/// Transfers the raft leadership to another voter, so that the cluster needs no election.
 async fn hand_over(lifecycle: &Lifecycle) {
     let is_alone = lifecycle.member.replica().reader().voters().len() <= 1;
     let text = match is_alone {
@@ -532,7 +534,7 @@ async fn hand_over(lifecycle: &Lifecycle) {
         && replica.crash_reason().is_none()
         && status::leader_name(replica).is_some()
     {
-        // The next candidate confirms its election with a read, which no other member serves.
+        // The next KAT Leader confirms its election with a read, which no other member can serve.
         tokio::time::sleep(HAND_OVER_WITHIN).await;
     }
     if !is_alone && !lifecycle.hand_over(HAND_OVER_WITHIN).await {

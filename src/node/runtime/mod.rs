@@ -2,7 +2,7 @@
 //!
 //! - `lifecycle.rs`: the node's work between the steps of the member's lifecycle.
 //! - `tasks.rs`, `admin_routes.rs`, `web_routes.rs`: collect the tasks and routes of the features.
-//! - `clients.rs`: holds back clients until the node has the store of its cluster.
+//! - `clients.rs`: delays serving clients until the node has the store of its cluster.
 //! - `reload.rs`: reloads the configuration on SIGHUP.
 //! - `systemd.rs`: notifies systemd.
 //! - `fence.rs`: stops a node whose cluster was replaced by a recovery or a restore.

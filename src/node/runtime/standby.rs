@@ -1,5 +1,5 @@
-//! The part of a node that runs while its member is closed for a repair: it answers local commands,
-//! and notices that the cluster has gone on without this node.
+//! The part of a node that runs while its member is closed for a repair: it responds to local
+//! commands, and detects that the node was removed or its cluster replaced.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use kat_wire::api::serve_pages;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Answers on the admin socket once the member is closed, until it is dropped. It never returns.
+/// Serves the repair's progress on the admin socket once the member is closed. Never returns.
 pub(super) async fn answer<T>(repairs: &Repairs) -> T {
     repairs.closed().await;
     let (own, other) = (repairs.clone(), repairs.clone());
@@ -44,8 +44,9 @@ pub(super) async fn answer<T>(repairs: &Repairs) -> T {
     std::future::pending().await
 }
 
-/// Returns the refusal of a closed node once it learns that it was removed, or that its cluster was
-/// replaced. No repair can follow then. It records both as a running node does.
+/// Waits until a node whose member is closed learns that it was removed, or that its cluster was
+/// replaced; no repair can follow then. Records that as a running node does, and returns the error
+/// to exit with.
 pub(super) async fn left_behind(
     repairs: &Repairs,
     asker: Asker<'_>,
@@ -70,7 +71,8 @@ pub(super) async fn left_behind(
     }
 }
 
-/// Records that the cluster has removed a closed node, sets its keys aside, and returns why.
+/// Records that the cluster has removed a node whose member is closed, and moves its keys aside.
+/// Returns the error to exit with.
 pub(super) fn on_removed(record: &Record, paths: &Paths) -> Result<Report, Report> {
     let record = Record { state: State::Removed, election_key: None, ..record.clone() };
     record.write(&paths.data_dir)?;

@@ -15,13 +15,16 @@ use kat_core::replica::Replica;
 use kat_server::log::printable;
 use kat_server::process::notify;
 
-/// The seconds for which the service manager waits at most, such as for a quorum or a snapshot.
+/// The maximum number of seconds before a node reports readiness to systemd, even if it still waits
+/// for a quorum or a snapshot.
 const START_SECONDS_MAX: u64 = 60;
-/// The same for a node that has a raft leader, and receives no snapshot.
+/// The maximum number of seconds before a node that has a raft leader, and is not receiving a
+/// snapshot, reports readiness to systemd.
 const CATCH_UP_SECONDS_MAX: u64 = 10;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Reports a node to the service manager. The node itself reports when it serves.
+/// Reports the node's status to systemd, and feeds the watchdog. `lifecycle.rs` reports readiness
+/// earlier if the node serves.
 pub(crate) async fn report(local: NodeContext) {
     tokio::join!(report_state(&local), feed_watchdog(&local.replica));
 }
@@ -48,11 +51,11 @@ async fn report_state(local: &NodeContext) {
     }
 }
 
-/// Does nothing unless the service has a watchdog.
+/// Feeds systemd's watchdog while the member makes progress. Does nothing without a watchdog.
 async fn feed_watchdog(replica: &Replica) {
     let Some(limit) = watchdog_enabled().filter(|limit| !limit.is_zero()) else { return };
     loop {
-        // The driver of raft answers this between two of its turns.
+        // The raft driver responds to this call between two iterations of its loop.
         if timeout(limit, replica.matched()).await.is_ok() && replica.stall().is_none() {
             notify(&[NotifyState::Watchdog]);
             sleep(limit / 3).await;

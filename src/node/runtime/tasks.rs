@@ -9,7 +9,8 @@ use kat_server::config::Inputs;
 use kat_server::member::status::UNTIL_DELETED;
 use kat_server::member::{Lifecycle, watch_health};
 
-/// Adds the parts of a node that other members meet from their first request on.
+/// Registers the node's gauges, status facts and snapshot hook, which must exist before other
+/// members send their first request.
 pub(crate) fn prepare(local: &NodeContext) {
     let memory = Arc::clone(&local.memory);
     local.api.add_gauges(move || memory.gauges());
@@ -20,7 +21,7 @@ pub(crate) fn prepare(local: &NodeContext) {
     old.iter().for_each(|pattern| local.observer.add_set_aside(pattern, UNTIL_DELETED));
 }
 
-/// Starts the tasks. They end when the member stops serving.
+/// Starts the node's background tasks. They end when the member stops serving.
 pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) {
     lifecycle.spawn(moves::search(local.clone()));
     lifecycle.spawn(moves::publish(local.clone()));

@@ -7,7 +7,7 @@ use crate::context::node::NodeContext;
 use crate::{access, dashboard, moves, survivors};
 use kat_server::member::Routes;
 
-/// The routes of a node.
+/// Returns the routes that a node adds to its metrics listener and its peer port.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
         local: dashboard::routes(local),
