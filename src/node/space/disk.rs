@@ -12,9 +12,9 @@
 //! | at least twice that | missing | the same, at once |
 //!
 //! The third limit is low, so that a disk recovers when another program has filled it and gives the
-//! space back: the released reserve is all that is free then beyond what was free before. Once the
-//! reserve is made, 0.6 times its size is left, which is more than the first limit. But while the
-//! store itself writes much, its compactions free as much for a moment, and need it again.
+//! space back: the released reserve is then the only additional free space. Once the reserve is
+//! created again, 0.6 times its size is left, which is more than the first limit. The 5 s are
+//! needed because the compactions of a busy store free as much for a moment, and then use it again.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -29,42 +29,45 @@ use kat_core::engine::{Space, pinned};
 use kat_proto::paths::unless_missing;
 use kat_server::member::RESERVE;
 
-/// The size of the reserve file; on a small file system it is a third of that.
+/// The size of the reserve file, in bytes. On a small file system, the reserve is a third of the
+/// file system's size instead.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
-/// How many checks in a row must find enough space: ten take a second on such a disk.
+/// How many consecutive checks must find enough space before a nearly full disk counts as
+/// recovered. Such a disk is checked ten times a second.
 const CALM_CHECKS: u32 = 50;
 
-/// The disk of a node.
+/// The file system that holds a node's store, and the state of its reserve file.
 pub(super) struct Disk {
     directory: PathBuf,
-    /// The size of the reserve.
+    /// The size of the reserve file on this file system, in bytes.
     reserve_bytes: u64,
-    /// Whether a reserve can be made at all.
+    /// Whether the reserve file can be created; false after an attempt has failed permanently.
     can_reserve: bool,
     is_short: bool,
     /// How many checks in a row have found enough space.
     calm_checks: u32,
 }
 
-/// Returns the size of a file system, and the bytes that this user can still write.
+/// Returns the total size of a directory's file system and the space available to this user, in
+/// bytes.
 pub(in super::super) fn measure(directory: &Path) -> io::Result<(u64, u64)> {
     Space::at(directory).map(|Space { total, free }| (total, free))
 }
 
-/// Tells whether two directories are on one file system, or will be when they are created.
+/// Returns whether two directories are on the same file system, or will be when they are created.
 pub(in super::super) fn are_on_one_disk(first: &Path, second: &Path) -> bool {
     let device = |path: &Path| path.ancestors().find_map(|at| Some(fs::metadata(at).ok()?.dev()));
     device(first) == device(second)
 }
 
-/// Returns the size of the reserve; 0 if there is none.
+/// Returns the size of the reserve file, in bytes; 0 if there is none.
 pub(super) fn reserved(data_dir: &Path) -> u64 {
     fs::metadata(data_dir.join(RESERVE)).map_or(0, |found| found.len())
 }
 
-/// Releases the reserve if the disk is full, so that a node can start. The caller knows that
-/// no node runs in the directory.
+/// Deletes the reserve file if the disk is full, so that a node can start. The caller must ensure
+/// that no node runs in the directory.
 pub(in super::super) fn make_room(data_dir: &Path) {
     // An error shows again when the store is opened.
     let Ok(mut disk) = Disk::of(data_dir) else { return };
@@ -75,13 +78,13 @@ pub(in super::super) fn make_room(data_dir: &Path) {
     }
 }
 
-/// Removes the reserve, if there is one.
+/// Deletes the reserve file, if there is one.
 pub(in super::super) fn remove_reserve(data_dir: &Path) -> io::Result<()> {
     unless_missing(pinned::remove_file(data_dir.join(RESERVE)))
 }
 
 impl Disk {
-    /// The disk of a data directory. It is short until there is a reserve.
+    /// Returns the disk of a data directory. It counts as short of space if it has no reserve file.
     pub(super) fn of(data_dir: &Path) -> io::Result<Disk> {
         let (size, _) = measure(data_dir)?;
         let mut disk = Disk {
@@ -95,7 +98,8 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Measures the free space, and releases the reserve or, if it may, creates it.
+    /// Measures the free space. Deletes the reserve file if the disk is nearly full, and creates it
+    /// if there is enough space and `may_reserve` is set.
     pub(super) fn check(&mut self, may_reserve: bool) -> io::Result<DiskSpace> {
         let (_, available) = measure(&self.directory)?;
         let is_enough = available >= self.reserve_bytes / 5 * 8;
@@ -112,7 +116,8 @@ impl Disk {
         Ok(DiskSpace { free_bytes: available, is_short: self.is_short })
     }
 
-    /// Whether there is a whole reserve: one that was interrupted is shorter.
+    /// Returns whether the reserve file has its full size. An interrupted creation leaves it
+    /// shorter.
     fn has_reserve(&self) -> bool {
         reserved(&self.directory) >= self.reserve_bytes
     }
@@ -136,7 +141,7 @@ impl Disk {
         let path = self.directory.join(RESERVE);
         let allocate = || {
             let file = pinned::open(&path, |it| it.create(true).truncate(false).mode(0o600))?;
-            // Unlike a longer length alone, this takes blocks.
+            // Unlike setting the file's length, this allocates blocks.
             match fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => fill(&file, self.reserve_bytes),
                 allocated => Ok(allocated?),

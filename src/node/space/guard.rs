@@ -1,16 +1,16 @@
 //! Keeps a store writable: releases the reserve of a full disk, and raises and clears the
 //! alarm `NOSPACE` of this member.
 //!
-//! The member that receives a write raises the alarm when the write exceeds the quota. All
-//! members then refuse what takes space. Stock etcd waits for an operator to disarm the alarm.
-//! Here the agent of the member does it, once deletions and a compaction have brought the
-//! store below 90% of the quota, and the disk has space again.
+//! The member that receives a write raises the alarm when the write exceeds the quota. All members
+//! then refuse writes that need space. Stock etcd waits for an operator to disarm the alarm. Here
+//! the member's agent disarms it, once deletions and a compaction have brought the store below 90%
+//! of the quota, and the disk has space again.
 //!
-//! - A nearly full disk raises the same alarm only if the other voters that have space are no
-//!   quorum; the node asks them. Otherwise they go on, one of them takes over the raft
+//! - A nearly full disk raises the same alarm only if the other voters that have space are not a
+//!   quorum; the node asks them. Otherwise they continue, one of them takes over the raft
 //!   leadership, and this node exits when the disk is full.
-//! - The raft leader also clears the alarms of members that are not connected: a node that is
-//!   down must not stop the writes of the others.
+//! - The raft leader also clears the alarms of members that are not connected: a node that is down
+//!   must not stop the writes of the other nodes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -34,22 +34,24 @@ use kat_server::member::status::WARNING_PERCENT;
 /// The remedy for a disk that is nearly full.
 pub(in super::super) const FULL_DISK_HINT: &str =
     "remove other files on that disk, such as old logs, enlarge it, or delete keys and compact";
-/// The part of the quota from which on an alarm stays, in percent.
+/// The `NOSPACE` alarm is not cleared while the store uses at least this percentage of its quota.
 const FULL_PERCENT: i64 = 90;
 
-/// How often the alarm and a disk with much space are checked.
+/// How often the `NOSPACE` alarm is checked, and a disk with plenty of free space.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How often a disk with less space than [`CLOSE`] is checked.
 const CHECK_CLOSELY: Duration = Duration::from_millis(100);
-/// More than a fast disk can write between two checks.
+/// The free space, in bytes, below which a disk is checked more often. It is more than a fast disk
+/// can write between two regular checks.
 const CLOSE: u64 = 4 << 30;
-/// The route on which other nodes report their disks, and how long they may take.
+/// The peer port route on which a node reports its status, including its free disk space.
 const FACTS: &str = "/kat/node";
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// The pause between two hand-overs of the raft leadership: the next leader may lack space, too.
+/// The minimum interval between raft leadership transfers, because the next leader may lack space
+/// too.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
 
-/// Watches the space of a node. It never returns.
+/// Monitors the node's disk space, quota and `NOSPACE` alarm. Never returns.
 pub(in super::super) async fn run(local: NodeContext) {
     let disk = match Disk::of(&local.paths.data_dir) {
         Ok(disk) => disk,
@@ -103,19 +105,19 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
 
 async fn keep_alarm(local: &NodeContext) {
     let reader = local.replica.reader();
-    // Up to where the space of a compaction was given back. The last process may have ended
-    // before it did that.
+    // The purged revision up to which disk space was reclaimed. It starts unknown, because the last
+    // process may have exited before it reclaimed the space.
     let mut settled = None;
     let mut handed_over: Option<Instant> = None;
     let mut short_others = BTreeSet::new();
-    // The most that the store has held since its files were rewritten.
+    // The store's peak size in bytes since its last defragmentation.
     let mut peak = 0;
     loop {
         sleep(CHECK_EVERY).await;
         let is_short = local.memory.findings().disk.is_some_and(|disk| disk.is_short);
         let sizes = reader.sizes();
         if has_shrunk(sizes) {
-            // The size counts space that was needed once. Our files give it back.
+            // The total size still counts freed space, which kat's files give back.
             local.replica.settle().await;
         }
         let is_full = reaches(FULL_PERCENT, sizes.in_use, sizes.quota);
@@ -137,22 +139,23 @@ async fn keep_alarm(local: &NodeContext) {
     }
 }
 
-/// Tells whether the files may hold many purged rows, on a disk that needs their space for a
-/// snapshot. The engine alone would keep them until it rewrites those files.
+/// Returns whether the store's files may hold many purged rows, on a disk that needs their space
+/// for a snapshot. Without a defragmentation, the engine keeps them until it rewrites those files.
 fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
     let Sizes { in_use, quota, .. } = local.replica.reader().sizes();
     let room = local.memory.findings().snapshot_room_bytes;
     peak - in_use >= quota / 4 && room.is_some_and(|room| room / 2 < quota.unsigned_abs())
 }
 
-/// Whether an alarm or a warning has no reason any more but the size that was needed once.
+/// Returns whether the store's total size reaches the warning or alarm threshold only because it
+/// counts space that is no longer in use.
 fn has_shrunk(sizes: Sizes) -> bool {
     let Sizes { total, in_use, quota } = sizes;
     let is_below = |limit| reaches(limit, total, quota) && !reaches(limit, in_use, quota);
     is_below(WARNING_PERCENT) || is_below(FULL_PERCENT)
 }
 
-/// Whether a size is at least so many percent of a quota, if there is one.
+/// Returns whether `bytes` is at least `percent` percent of `quota`; false if there is no quota.
 fn reaches(percent: i64, bytes: i64, quota: i64) -> bool {
     quota > 0 && bytes >= quota / 100 * percent
 }
@@ -164,8 +167,8 @@ fn raised(local: &NodeContext) -> Vec<MemberId> {
     raised.map(|raised| MemberId(raised.member_id)).collect()
 }
 
-/// Raises the alarm of this member if the quorum is short of disk space, or clears alarms that have
-/// no reason any more.
+/// Raises this member's `NOSPACE` alarm if no quorum has disk space (`is_short`). Clears alarms
+/// once that has ended and the store is no longer near its quota (`is_full`).
 async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
     let (own, raised) = (local.replica.identity().member, raised(local));
     if is_short && !raised.contains(&own) {
@@ -182,8 +185,8 @@ async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
     }
 }
 
-/// Asks whether the other voters that are connected and have disk space are a quorum. `short`
-/// keeps their last answers, which count while they are slow to answer.
+/// Returns whether the other voters that are connected and have disk space are a quorum. `short`
+/// remembers which voters last reported a nearly full disk, for when they are slow to respond.
 async fn others_can_write(local: &NodeContext, short: &mut BTreeSet<MemberId>) -> bool {
     let (voters, own) = (local.replica.reader().voters(), local.replica.identity().member);
     let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
@@ -201,8 +204,8 @@ async fn has_short_disk(local: &NodeContext, member: MemberId) -> Option<bool> {
     Some(serde_json::from_slice::<NodeFacts>(&body).ok()?.disk?.is_short)
 }
 
-/// Whether a member was removed, or is not connected. An alarm of no member, which an operator
-/// can raise, is not one of these.
+/// Returns whether a member was removed, or is not connected. Returns false for an id that never
+/// was a member, for which an operator can raise an alarm.
 fn is_gone(local: &NodeContext, member: MemberId) -> bool {
     let reader = local.replica.reader();
     let is_listed = reader.members().iter().any(|listed| listed.id == member.0);

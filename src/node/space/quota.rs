@@ -15,7 +15,8 @@ use kat_server::config::Spec;
 use kat_server::member::MEMBER;
 use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, recorded};
 
-/// Returns the default quota. Without an answer from the file system there is no limit.
+/// Returns the default quota in bytes, from the size of the data directory's file system;
+/// `u64::MAX` if that size is unknown.
 pub(in super::super) fn share(data_dir: &Path) -> u64 {
     disk_size(data_dir).map_or(u64::MAX, |size| quota(size, recorded(data_dir)))
 }
@@ -25,10 +26,11 @@ fn disk_size(data_dir: &Path) -> io::Result<u64> {
     Ok(size)
 }
 
-/// Lowers the default quota as soon as the store allows it. It never returns.
+/// Adjusts the default quota to the number of store copies that the disk must hold. It lowers the
+/// quota only once the store fits. Never returns.
 pub(super) async fn keep(local: &NodeContext) {
     let paths = local.paths.clone();
-    // The disk of backups may not answer.
+    // The backup disk may hang.
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
     let Ok(has_backups) = spawn_blocking(look).await else { return };
     let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
@@ -44,7 +46,7 @@ pub(super) async fn keep(local: &NodeContext) {
             record(&local.replica, data_dir, copies, lower).await;
             current = Some(copies);
         }
-        // A quota that is no default was configured a moment ago: the record follows.
+        // A non-default quota may have just been configured, and not be in the node record yet.
         let in_effect = reader.sizes().quota;
         if in_effect != signed(current) && defaults.contains(&in_effect) && is_default(local) {
             reader.set_quota(signed(current));
@@ -53,7 +55,8 @@ pub(super) async fn keep(local: &NodeContext) {
     }
 }
 
-/// Tells whether `storeQuotaMiB` is 0 in the newest configuration.
+/// Returns whether `storeQuotaMiB` is 0, which selects the default quota, in the newest
+/// configuration.
 fn is_default(local: &NodeContext) -> bool {
     let Ok(record) = local.record() else { return false };
     Spec::from_cluster_json(record.newest_config()).is_ok_and(|spec| spec.store_quota_mib == 0)

@@ -1,8 +1,8 @@
-//! Makes room for a snapshot from the raft leader, and measures how large one could be.
+//! Frees disk space for a snapshot from the raft leader, and computes the largest one that fits.
 //!
-//! The reserve gives way first, because nothing is lost with it, and then old backups. They also
-//! give way to a store that grows, but not to other programs: one that fills the disk would take
-//! all history, and then the space that was freed.
+//! The reserve file is deleted first, because it holds no data, and then old backups. Backups are
+//! also deleted for a growing store, but not for other programs: a program that fills the disk
+//! would cost all backups, and then use up the freed space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use kat_server::member::MEMBER;
 use kat_wire::api::Transport;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Checks between two looks at the backups, while the disk has much space.
+/// While the disk has plenty of space, the backups' sizes are read only once in this many checks.
 const CHECKS_PER_LOOK: u32 = 10;
-/// Old backups give way to a growing store when less than this is free.
+/// Old backups are deleted for a growing store when fewer than this many bytes are free.
 const LOW_BYTES: u64 = RESERVE_BYTES;
-/// The least growth for which they do.
+/// The minimum growth of the store, in bytes, for which old backups are deleted.
 const GROWTH_BYTES_MIN: u64 = 8 << 20;
 
-/// Lets snapshots that arrive from now on take the space of the reserve and of old backups.
+/// Registers a callback that deletes the reserve file and old backups when an incoming snapshot
+/// needs their space.
 pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
-    // The transport keeps the function, which therefore must not keep the transport.
+    // The transport owns the callback, so the callback must not hold the transport.
     let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
     let is_space_held = Mutex::new(false);
     local.peers.on_short_disk(move |needed| {
@@ -41,7 +42,7 @@ pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
     });
 }
 
-/// Deletes old backups, if `needed` bytes are free then.
+/// Deletes old backups, but only if that leaves `needed` bytes free.
 fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &mut bool) {
     let missing = || Ok(needed.saturating_sub(measure(&paths.data_dir.join(MEMBER))?.1));
     if let Err(why) = reclaim(paths, &config.spec, missing, is_space_held) {
