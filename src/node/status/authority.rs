@@ -1,4 +1,4 @@
-//! The CA in the status: what a node says about it, and the problems that follow.
+//! Finds the status problems of the cluster's CA, from what each node reports about it.
 
 use jiff::Timestamp;
 
@@ -6,12 +6,12 @@ use crate::context::facts::{AuthorityFacts, Health, Problem};
 use kat_proto::units::duration;
 
 const DAY: i64 = 24 * 3600;
-/// The end of a CA is mentioned a year before, and is a fault for the last 90 days: every client
-/// needs new files.
+/// The CA's expiry is a notice from a year before, and degrades the health for the last 90 days,
+/// because every client needs new files.
 const NOTICE_SECONDS: i64 = 365 * DAY;
 const FAULT_SECONDS: i64 = 90 * DAY;
 
-/// Finds the problems of the CA, from the nodes by name.
+/// Finds the problems of the CA. `nodes` has each node's name and its report about the CA.
 pub(super) fn problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));

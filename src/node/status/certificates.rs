@@ -10,19 +10,21 @@ use crate::context::facts::{Health, Problem};
 use kat_proto::units::duration;
 use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
 
-/// A certificate that expires sooner has not been renewed in time.
+/// A certificate with fewer seconds of validity left has not been renewed in time.
 const LATE_SECONDS: i64 = 14 * 24 * 3600;
-/// The most certificates that get a line, and the most addresses in it.
+/// The maximum number of expiring certificates in a status. `ADDRESSES_MAX` limits the client
+/// addresses shown for each.
 const LINES_MAX: usize = 10;
 const ADDRESSES_MAX: usize = 3;
 
-/// Returns the time left below which a certificate with this lifetime should have been renewed.
-/// That usually happens when a third of it is left. A lifetime of 0 is unknown.
+/// Returns the remaining validity, in seconds, below which a certificate's renewal is overdue.
+/// Renewal usually happens when a third of `lifetime` is left. A `lifetime` of 0 means unknown.
 pub(super) fn late_seconds(lifetime: i64) -> i64 {
     if lifetime > 0 { LATE_SECONDS.min(lifetime / 4) } else { LATE_SECONDS }
 }
 
-/// Finds the certificates that the members know, those that expire first.
+/// Returns a problem for each client certificate known to the members that expires soon, the most
+/// urgent first.
 pub(super) fn problems(rows: &[Row], now: Timestamp, setup: Setup) -> Vec<Problem> {
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
     for it in rows.iter().flat_map(|row| &row.extra.notes.certificates) {

@@ -9,7 +9,8 @@ use crate::admin::{Probe, Refusals, cause};
 use crate::context::facts::{Health, Problem, Role};
 use kat_server::member::status::{Asked, Row, reason};
 
-/// Adds the endpoints to a verdict that was taken through `first`.
+/// Records in `verdict` which endpoints serve its cluster, and adds problems for the other
+/// endpoints. `first` is the member through which the verdict was taken.
 pub(super) fn check(verdict: &mut Verdict, first: &Asked, probes: &[Probe], refusals: &Refusals) {
     let (mut foreign, mut failed) = (Vec::new(), Vec::new());
     let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();

@@ -1,4 +1,4 @@
-//! Checks members through etcd's API: those of stock etcd, and of kat 0.2.
+//! Checks members through etcd's API, for members that run stock etcd or kat 0.2.
 //!
 //! `Status` gives the facts, and a linearizable read shows that the member has applied all that is
 //! committed. No call writes to the log. Such a member keeps no record of how long its reads have
@@ -26,31 +26,31 @@ use kat_proto::kat::migration::{FinishRequest, FinishResponse};
 use kat_server::errors::Report;
 use kat_server::member::status::{APPLY_WITHIN, ELECTION_MAX, Program, Row, Unreached};
 
-/// The time in which a member has surveyed the others.
+/// The minimum timeout for the `status` query, in which one member surveys all the others.
 pub(super) const SURVEY_WITHIN: Duration = Duration::from_secs(7);
-/// The pause between two reads.
+/// The delay before a failed linearizable read is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
-/// The version of a member that has the service `Migration` and no queries.
+/// The version shown for a kat member that has the `Migration` service, but no query API.
 const EARLIER_RELEASE: &str = "0.2";
 
-/// The answers of the members at their client URLs.
+/// The results of checking the members at their client URLs through etcd's API.
 pub(super) struct Looks {
-    /// By member id.
+    /// The members that responded, by member id.
     found: BTreeMap<String, Look>,
-    /// By URL.
+    /// The errors of the client URLs that failed, by URL.
     failed: BTreeMap<String, Status>,
 }
 
-/// The answers of one member.
+/// The results of checking one member through etcd's API.
 struct Look {
     connection: Arc<Connection>,
     status: pb::StatusResponse,
-    /// `None` for a learner, which serves no linearizable read.
+    /// The result of a linearizable read; `None` for a learner, which serves no such read.
     read: Option<Result<(), Status>>,
-    /// For how many seconds its reads were tried.
+    /// For how many seconds linearizable reads were retried on this member.
     tried_seconds: u64,
     has_queries: bool,
-    /// Its answer to the call that only kat has.
+    /// The member's response to `Migration/Finish`, which only kat implements.
     migration: Result<FinishResponse, Status>,
 }
 
@@ -76,7 +76,8 @@ pub(super) async fn members(
 }
 
 impl Looks {
-    /// Asks the `wanted` members of `all`, at the endpoints and at their own client URLs.
+    /// Checks the `wanted` members at the endpoints and at their own client URLs. `all` is the
+    /// whole member list.
     pub(super) async fn at(
         remote: &Remote,
         cluster: ClusterId,
@@ -113,7 +114,8 @@ impl Looks {
         looks
     }
 
-    /// Whether a majority of the voters runs, and no read has succeeded.
+    /// Returns whether an election may be in progress: a majority of the voters runs, but no
+    /// linearizable read has succeeded.
     fn may_be_electing(&self, all: &[Row]) -> bool {
         let voters = all.iter().filter(|row| row.role == Role::Voter);
         let runs = |row: &&Row| {
@@ -129,7 +131,8 @@ impl Looks {
             && !self.found.values().any(is_decided)
     }
 
-    /// Returns a member that can survey the others, unless it is cut off from a quorum.
+    /// Returns a connection to a member that serves the `status` query, unless that member is
+    /// partitioned from a quorum.
     pub(super) fn member_with_queries(&self) -> Option<Arc<Connection>> {
         let able = self.found.values().filter(|look| look.has_queries);
         let is_current = |look: &Look| matches!(look.read, Some(Ok(())));
@@ -138,7 +141,8 @@ impl Looks {
         (!is_stale).then(|| Arc::clone(&best.connection))
     }
 
-    /// Fills all rows, and returns whether stock etcd can be a member.
+    /// Fills all status rows. Returns whether stock etcd can be a member, which holds until a
+    /// migration is finished.
     pub(super) fn describe_all(
         &self,
         rows: &mut [Row],
@@ -172,7 +176,8 @@ impl Looks {
         Ok(!self.found.values().any(is_finished))
     }
 
-    /// Adds the facts to the row of a member that has answered another member without them.
+    /// Adds the facts from etcd's API to the row of a member that was surveyed, but reported no
+    /// facts.
     pub(super) fn complete(&self, row: &mut Row) {
         match self.found.get(&row.member) {
             Some(look) => look.describe(row),
@@ -199,8 +204,8 @@ impl Looks {
     }
 }
 
-/// Marks a member that has not answered. A failed TLS handshake shows that it runs. Without a
-/// confirmed quorum it counts as down all the same, so that no quorum is inferred from it.
+/// Marks a member that has not responded. A failed TLS handshake shows that it runs. Without a
+/// confirmed quorum it still counts as down, so that no quorum is inferred from it.
 fn mark_unreached(row: &mut Row, Unreached { fault, reason }: Unreached, has_quorum: bool) {
     let node = &mut row.node;
     if fault == Fault::Untrusted && has_quorum {
@@ -211,7 +216,7 @@ fn mark_unreached(row: &mut Row, Unreached { fault, reason }: Unreached, has_quo
     }
 }
 
-/// Asks the member at one URL, and returns its id.
+/// Checks the member at one client URL. Returns the URL, with the member's id and results.
 async fn look(
     connection: Arc<Connection>,
     cluster: ClusterId,
@@ -246,7 +251,8 @@ impl Look {
         }
     }
 
-    /// The program and its version. A learner of kat refuses the call that shows it.
+    /// Returns whether the member runs kat or etcd, and its version; `None` if that is unknown, as
+    /// for a kat learner, which refuses the `Migration` call.
     fn program(&self) -> Option<(Program, String)> {
         match &self.migration {
             Ok(_) if self.has_queries => Some((Program::Kat, "unknown".to_owned())),

@@ -1,15 +1,17 @@
-//! Directs the etcdctl commands at the end of a fix to the cluster that the status describes.
+//! Adds endpoints and credentials to the etcdctl commands that the status suggests as fixes.
 //!
-//! etcdctl would otherwise use its default endpoint, which may be of another cluster. It refuses a
-//! flag beside its variable, so the commands get variables, in a subshell.
+//! etcdctl would otherwise use its default endpoint, which may belong to another cluster. It
+//! refuses a flag whose environment variable is also set, so the commands get variables, in a
+//! subshell.
 
 use super::verdict::Verdict;
 use crate::context::facts::{Fault, Role};
 use kat_server::errors::quoted;
 use kat_server::member::status::Row;
 
-/// Rewrites the fixes. `credentials` are the variables for the endpoints, if any were named.
-/// Otherwise `of_node` returns those for the local node; its argument asks for all members.
+/// Makes the etcdctl commands in a verdict's fixes address its cluster. `credentials` are the
+/// environment variables for the named endpoints. Without endpoints, `of_node` returns the
+/// variables for the local node; its argument is whether the command contacts all members.
 pub fn direct(
     verdict: &mut Verdict,
     credentials: &[(String, String)],

@@ -13,12 +13,13 @@ use kat_proto::units::size;
 use kat_server::member::status::{Cause, Program, WARNING_PERCENT};
 
 const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
-/// An archive with a longer lag is behind.
+/// The lag, in seconds, above which the archive counts as behind the store.
 const LAG_SECONDS_MAX: u64 = 30;
-/// Clears all alarms of all members.
+/// The command that clears all alarms of all members.
 pub(super) const DISARM: &str = "etcdctl alarm disarm";
 
-/// Describes the stores above the warning, and an alarm `NOSPACE` that no disk explains.
+/// Returns the problem for stores above the quota's warning threshold. `has_alarm` is whether there
+/// is a `NOSPACE` alarm that no full disk explains.
 pub(super) fn problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
     let is_full = |it: &&NodeFacts| percent(it).map_or(has_alarm, |it| it > WARNING_PERCENT);
     let full: Vec<_> = status.facts().filter(is_full).collect();
@@ -44,7 +45,8 @@ fn percent(facts: &NodeFacts) -> Option<i64> {
     facts.store_bytes.saturating_mul(100).checked_div(facts.quota_bytes)
 }
 
-/// A size that a member does not report counts as history, whose remedy loses no key.
+/// Returns what fills a member's store. An unreported size counts as history, whose remedy loses no
+/// key.
 fn cause(facts: &NodeFacts) -> Cause {
     let or_total = |bytes| if bytes > 0 { bytes } else { facts.store_bytes.unsigned_abs() };
     let (in_use, quota) = (or_total(facts.snapshot_bytes), facts.quota_bytes.unsigned_abs());
@@ -114,7 +116,8 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
 }
 
-/// The end of the advice to compact: the past that `undo` or a restore then lacks.
+/// Returns the warning that ends the advice to compact, about history that `undo` or a restore
+/// would then lack.
 fn loss_by_compaction(status: &Verdict) -> &'static str {
     let rows = || status.nodes.iter().filter(|row| row.is_up());
     let archives = Vec::from_iter(rows().filter_map(|row| row.extra.notes.details.get("archive")));

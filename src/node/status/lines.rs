@@ -7,7 +7,7 @@ use super::tally::answers;
 use crate::context::facts::NodeFacts;
 use kat_server::member::status::{Line, Program, Row};
 
-/// Returns all lines.
+/// Returns the lines that `kat-agent status` prints below the table of members.
 pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
     let mut lines = phase.map(|phase| migration::lines(rows, phase)).unwrap_or_default();
     lines.extend(merged_lines(rows));
@@ -17,7 +17,7 @@ pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
     lines
 }
 
-/// One line for each heading, with the parts of all members.
+/// Merges the members' note lines into one line for each heading.
 fn merged_lines(rows: &[Row]) -> Vec<Line> {
     let mut parts = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
@@ -32,7 +32,8 @@ fn merged_lines(rows: &[Row]) -> Vec<Line> {
     parts.into_iter().map(line).collect()
 }
 
-/// Says so if all members run kat and have answered, and none has backups or an archive.
+/// Returns a "no backups" line if all members run kat and have responded, and none has backups or
+/// an archive.
 fn no_backups(rows: &[Row]) -> Option<Line> {
     let has_none = |row: &Row| {
         let saves_none = |it: &NodeFacts| it.backup_interval_minutes.unwrap_or(0) == 0;

@@ -1,23 +1,23 @@
-//! The phase of a migration from etcd, and the members that can still go back.
+//! The phase of a migration from etcd, and which members can still return to etcd.
 
 use serde::{Deserialize, Serialize};
 
 use kat_server::member::status::{Line, Program, Row};
 
-/// The phase of a migration.
+/// The phase of a cluster's migration from stock etcd to kat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all = "camelCase")]
 pub(crate) enum Phase {
     /// All members that answer run stock etcd.
     NotStarted,
-    /// Members may run either program.
+    /// Each member may run either kat or stock etcd.
     Compatible,
-    /// `migrate finish` has ended it.
+    /// `migrate finish` has ended the migration, and no member can return to etcd.
     Finished,
 }
 
-/// Returns the phase, which is `None` for a cluster that kat has created, and makes the way back
-/// of each member agree with it.
+/// Returns the migration phase; `None` for a cluster that kat has created. Also updates each row's
+/// `is_way_back_closed` to agree with the phase.
 pub(super) fn settle(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
     let runs_kat = rows.iter().any(|row| row.extra.program == Some(Program::Kat));
     let is_closed = rows.iter().any(|row| row.extra.is_way_back_closed == Some(true));
@@ -34,7 +34,8 @@ pub(super) fn settle(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
     }
 }
 
-/// Describes the phase, the program of each member, and its way back.
+/// Returns the status lines for a migration: its phase, each member's program, and which members
+/// can return to etcd.
 pub(super) fn lines(rows: &[Row], phase: Phase) -> Vec<Line> {
     let line = |heading: &str, text| Line { heading: heading.to_owned(), text };
     let programs = groups(

@@ -1,5 +1,5 @@
-//! Takes the status of a node: on request, and periodically for the metrics and the service
-//! manager, which so report the same verdict as `kat-agent status`.
+//! Computes a node's cluster status: on request, and periodically for the metrics and systemd,
+//! which therefore report the same verdict as `kat-agent status`.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use crate::data_dir::refusals::replaced;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::errors::Report;
 
-/// The pause after a status that is OK, and after any other.
+/// The interval between status checks while the cluster is OK. `STATUS_AGAIN_AFTER` applies
+/// otherwise.
 const STATUS_EVERY: Duration = Duration::from_secs(15);
 const STATUS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Monitors the cluster. It never returns.
+/// Checks the cluster's status periodically, for the metrics and systemd. Never returns.
 pub(crate) async fn run(local: NodeContext) {
     loop {
         let is_ok = status(&local).await.is_ok_and(|verdict| verdict.health == Health::Ok);
@@ -27,7 +28,7 @@ pub(crate) async fn run(local: NodeContext) {
     }
 }
 
-/// Asks all members, judges their answers, and updates the metrics.
+/// Queries all members, computes the cluster's status, and updates the metrics.
 pub(super) async fn status(local: &NodeContext) -> Result<Verdict, Report> {
     Ok(verdicts(local).await?.0)
 }
@@ -42,7 +43,8 @@ fn is_open(url: &Endpoint) -> bool {
     !url.is_secure && matches!(url.socket, Socket::Tcp(..))
 }
 
-/// Returns the verdict for administrators, and that for every user of this machine.
+/// Returns the full cluster status for administrators, and the public one for every local user,
+/// which hides names if the store is private.
 pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), Report> {
     let record = local.record()?;
     own::note_client_certificates(local);
@@ -64,7 +66,8 @@ pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), 
     Ok((whole, public))
 }
 
-/// The status of a node that has stopped voting, and is about to exit. No other advice applies.
+/// Overwrites the status of a node whose cluster was replaced, and which is about to exit. No other
+/// advice applies.
 fn mark_replaced(status: &mut Verdict, report: Report) {
     (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
     status.summary = format!("REPLACED: {}", report.what);

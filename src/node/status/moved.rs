@@ -1,6 +1,6 @@
 //! Finds the problems that come from a change of a node's address.
 //!
-//! Nodes repair most changes by themselves (`crate::moves`). These are the rest.
+//! Nodes handle most address changes by themselves (`crate::moves`). This module reports the rest.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::endpoint::Endpoint;
 use kat_server::member::status::Row;
 
-/// Explains a missing quorum if this node has moved. The others have then probably moved too, so
-/// the usual advice to start them or to recover would be wrong.
+/// Explains a missing quorum if this node's address has changed. The other nodes have then probably
+/// moved too, so the usual advice to start them or to recover would be wrong.
 pub(super) fn without_quorum(status: &Verdict) -> Option<Vec<Problem>> {
     let answering = status.nodes.iter().filter(|node| answers(node)).count();
     if status.has_quorum || answering > status.voters / 2 {
@@ -51,7 +51,8 @@ pub(super) fn address(facts: &NodeFacts, has_quorum: bool) -> Option<Problem> {
                    change it there and restart the node";
         return Some(Problem::new(Health::Degraded, text, fix));
     }
-    // Behind a router that forwards ports this is right, so it counts only if something fails.
+    // A different address is correct behind a port-forwarding router, so report it only on a
+    // failure.
     let listening = facts.listen_address.filter(|_| facts.is_unreached || !has_quorum)?;
     let url = Endpoint::parse(facts.peer_urls.first()?).ok()?;
     let host = url.host()?;

@@ -1,4 +1,4 @@
-//! The facts that only a node has, beside those of every member.
+//! Adds the status facts that only a node has to those that every member reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,11 @@ use kat_proto::etcdserverpb::{RangeRequest, range_request};
 use kat_state::LEADER_ELECTION;
 use kat_wire::api::ClientCertificate;
 
-/// How long the node waits for its store.
+/// The timeout for reading the KAT Leader from the local store.
 const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Adds the facts of a node to those of its member, until that stops serving.
+/// Registers callbacks that add the node's facts to its member's status, until the member stops
+/// serving.
 pub(crate) fn add_facts(local: &NodeContext) {
     let own = local.clone();
     local.observer.complete_with(move |facts| complete(own.clone(), facts).boxed());
@@ -41,8 +42,8 @@ pub(crate) fn add_facts(local: &NodeContext) {
     });
 }
 
-/// Notes the newest certificate of each client, also of those that are not connected. The ledger
-/// is locked while it is written, so another thread than that of raft's messages reads it.
+/// Caches the newest certificate of each client, connected or not. The ledger is locked while it is
+/// written to disk, so the thread that carries raft messages must read the cache instead.
 pub(super) fn note_client_certificates(local: &NodeContext) {
     let issued = newest_of_each_client(&local.access.ledger());
     local.memory.note(|findings| findings.client_certificates = issued);
@@ -83,15 +84,15 @@ async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
     }
 }
 
-/// Reads the KAT Leader on another thread: the disk may hang, and this one may carry raft's
-/// messages.
+/// Reads the KAT Leader on a blocking thread: the disk may hang, and the calling thread may carry
+/// raft messages.
 async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
     let (may_read, local) = (local.replica.stall().is_none(), local.clone());
     let read = may_read.then(|| spawn_blocking(move || kat_leader(&local)))?;
     timeout(KAT_LEADER_WITHIN, read).await.ok()?.ok()?
 }
 
-/// The KAT Leader. Its own node knows since when it leads.
+/// Reads the KAT Leader from the local store. Only the leader's own node knows since when it leads.
 fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
     let name = leader_name(&local.replica)?;
     let held = |record: Record| record.election_key;
@@ -99,7 +100,7 @@ fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
     Some(KatLeader { name, since: held.flatten().and_then(|key| key.since) })
 }
 
-/// The value of the oldest key in the election.
+/// Returns the KAT Leader's name, which is the value of the oldest election key in the local store.
 pub(crate) fn leader_name(replica: &Replica) -> Option<String> {
     let request = RangeRequest {
         key: format!("{LEADER_ELECTION}/").into(),

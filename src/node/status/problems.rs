@@ -14,19 +14,19 @@ use crate::space::FULL_DISK_HINT;
 use kat_proto::units::{duration, size};
 use kat_server::member::status::{Row, Survey};
 
-/// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
-/// does not.
+/// The maximum clock skew between members, in milliseconds, that is not reported. Certificates,
+/// tokens and logs need clocks that agree; raft does not.
 const CLOCK_MILLIS_MAX: u64 = 1000;
-/// Intervals without a backup.
+/// How many backup intervals may pass without a backup before that is a problem.
 const INTERVALS_MAX: u64 = 3;
-/// How long after its start a node makes the backup that was due while it was stopped.
+/// The seconds after its start that a node has for the backup that was due while it was stopped.
 const SETTLED_SECONDS: u64 = 120;
-/// The fix that replaces a command which would also clear `CORRUPT`.
+/// The fix shown instead of `etcdctl alarm disarm` while that command would also clear `CORRUPT`.
 const AFTER_CORRUPT: &str = "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
-/// A learner that is further behind than this has not caught up.
+/// The lag, in log entries, above which a learner is reported as not caught up.
 const LAG_MAX: u64 = 100;
 
-/// Judges a survey of the cluster with this name and UID.
+/// Computes a cluster's health and problems from a survey of its members.
 pub fn judge(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
     let mut verdict = Verdict::counted(survey, setup, cluster, uid);
     verdict.add(merge::alike(find(&verdict), &verdict.nodes));
@@ -94,13 +94,13 @@ fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
     found
 }
 
-/// What is left of a disk that is nearly full.
+/// Returns the free bytes of a member's disk if the disk is nearly full.
 fn short_disk(facts: &NodeFacts) -> Option<u64> {
     facts.disk.filter(|disk| disk.is_short).map(|disk| disk.free_bytes)
 }
 
-/// A disk that is nearly full, while the others have enough space for the cluster. An alarm of the
-/// node says the same.
+/// Reports a member's nearly full disk, unless the member has raised `NOSPACE`, which reports it
+/// already. Without the alarm, the other members have enough space for the cluster.
 fn disk(facts: &NodeFacts) -> Option<Problem> {
     let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
     let free = short_disk(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
@@ -167,8 +167,8 @@ fn learner(node: &Row) -> Option<Problem> {
     Some(Problem::new(Health::Ok, text, fix))
 }
 
-/// A learner that nothing makes a voter: its `join` was interrupted, and `run` does not go on with
-/// it.
+/// Reports a learner that will not be promoted: its `join` was interrupted, and `run` does not
+/// resume a join.
 fn unfinished_join(node: &Row) -> Option<Problem> {
     node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
     let text = format!("{} has not finished joining, and has no vote", node.name);
@@ -177,8 +177,8 @@ fn unfinished_join(node: &Row) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, fix))
 }
 
-/// A store that was not backed up for long. The clock of the node itself tells for how long, as of
-/// when it last answered.
+/// Reports a node whose backup is overdue. The age is measured by that node's own clock, at its
+/// last response.
 fn backup(node: &Row) -> Option<Problem> {
     let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > SETTLED_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);

@@ -1,12 +1,12 @@
-//! Reports members whose quotas of prefixes differ, as during a rollout or beside stock etcd.
+//! Reports members whose prefix quotas differ, as during a rollout or beside stock etcd.
 
 use std::collections::BTreeMap;
 
 use crate::context::facts::{Health, Problem};
 use kat_server::member::status::Row;
 
-/// Names the quotas of each member, unless all have the same. It is a notice, because the health
-/// must not depend on whether the reader may see prefixes.
+/// Reports each member's prefix quotas, unless all members have the same. This is only a notice,
+/// because the health must not depend on whether the reader may see prefixes.
 pub(super) fn difference(rows: &[Row]) -> Option<Problem> {
     let up = rows.iter().filter(|row| row.is_up());
     let mut settings = BTreeMap::<_, Vec<_>>::new();
@@ -23,7 +23,7 @@ pub(super) fn difference(rows: &[Row]) -> Option<Problem> {
     })
 }
 
-/// The quotas of a member, sorted.
+/// Returns a member's prefix quota setting, with its items sorted.
 fn setting(row: &Row) -> String {
     let text = row.extra.notes.details.get("prefixQuotaSetting").and_then(|it| it.as_str());
     let mut items: Vec<_> = text.unwrap_or("none").split(',').collect();
@@ -31,7 +31,7 @@ fn setting(row: &Row) -> String {
     items.join(",")
 }
 
-/// The name of a member, with the prefixes that it has closed.
+/// Returns a member's name, with the prefixes whose quota makes it refuse new keys.
 fn name(row: &Row) -> String {
     let quotas = row.extra.notes.details.get("prefixQuotas").and_then(|it| it.as_array());
     let closed = quotas.into_iter().flatten().filter(|quota| quota["closed"] == true);

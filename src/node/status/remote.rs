@@ -1,6 +1,6 @@
-//! The status at `--endpoints`: the survey of a member, completed through etcd's API.
+//! Gets the cluster status for `--endpoints`: one member's survey, completed through etcd's API.
 //!
-//! Only a member can check the connections between members, so its survey is preferred, also if
+//! Only a kat member can check the connections between members, so its survey is preferred, even if
 //! the endpoints name only stock etcd. Without such a member, etcd's API gives all rows.
 
 use bytes::Bytes;
@@ -22,11 +22,11 @@ use kat_server::member::status::{Row, Survey};
 #[serde(rename_all = "camelCase")]
 enum Answer {
     Survey(Survey),
-    /// A node judges its cluster itself.
+    /// The finished status, which a node computes itself.
     Verdict(Box<Verdict>),
 }
 
-/// Takes the status of the cluster at these endpoints, and checks each of them.
+/// Gets the status of the cluster at `remote`'s endpoints, and checks each endpoint.
 pub async fn at_endpoints(remote: &Remote) -> Result<Verdict, Report> {
     let (probes, refusals) = remote.probe(&remote.connections, remote.timeout / 2).await;
     let mut failure = None;

@@ -1,12 +1,13 @@
-//! Warns of a member whose disk could not take a snapshot beside its store. After an outage it
-//! would need a repair, and so two other healthy members.
+//! Warns of a member whose disk has no space for a snapshot beside its store. After an outage the
+//! member would need a repair, which needs two other healthy members.
 
 use super::setup::Setup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::units::size;
 
-/// Finds the members that lack the space, or will when the store has grown by half.
+/// Reports the members that lack the space for a snapshot, or will when the store has grown by
+/// half.
 pub(super) fn problems(status: &Verdict, setup: Setup) -> Vec<Problem> {
     if status.nodes.len() < 2 {
         return Vec::new();
@@ -19,7 +20,7 @@ pub(super) fn problems(status: &Verdict, setup: Setup) -> Vec<Problem> {
 fn problem(facts: &NodeFacts, store: u64, setup: Setup) -> Option<Problem> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {
-        // That is a problem of its own, with the same remedy.
+        // A nearly full disk is reported separately, with the same remedy.
         return None;
     }
     let when = if room < store { "cannot" } else { "soon cannot" };

@@ -12,17 +12,17 @@ use crate::admin::Refusal;
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 
-/// The route of the admin socket.
+/// Returns the admin socket route that serves the cluster status.
 pub(crate) fn routes() -> Router<NodeContext> {
     Router::new().route("/status", get(status))
 }
 
-/// The route of the metrics listener, which has no login.
+/// Returns the status route of the metrics listener, which has no login.
 pub(crate) fn public_routes() -> Router<NodeContext> {
     Router::new().route("/status", get(public_status))
 }
 
-/// Answers the query `status` with the verdict of this node.
+/// Registers the handler of the `status` query, which responds with this node's verdict.
 pub(crate) fn register(local: &NodeContext) {
     let own = local.clone();
     local.peers.queries().register("status", move |()| {
@@ -45,7 +45,8 @@ async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>
     Ok(Json(verdict))
 }
 
-/// Returns etcdctl's variables for this node. The other members need a certificate.
+/// Returns etcdctl's environment variables for this node. With `all`, they include the TLS files,
+/// which the other members require.
 fn variables(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
     let url = local.config.client_urls().first()?.to_string();
     let needs_files = all || url.starts_with("https://");

@@ -2,21 +2,22 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The way in which a cluster is run, and was asked.
+/// How a cluster is run, and how its status was collected. It selects the advice for problems.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Setup {
-    /// A node has asked the members.
+    /// The cluster consists of kat nodes, and one of them has surveyed the members.
     #[default]
     Nodes,
-    /// A drop-in or embedded member has.
+    /// A drop-in or embedded member has surveyed the members.
     Members,
-    /// The command has asked each member through etcd's API.
+    /// The command itself has queried each member through etcd's API.
     EtcdApi,
 }
 
 impl Setup {
-    /// Chooses between the advice for nodes and that for members of another supervisor.
+    /// Returns `for_nodes` for a cluster of kat nodes, and `for_members` for members that another
+    /// supervisor runs.
     pub(super) fn advice<'a>(self, for_nodes: &'a str, for_members: &'a str) -> &'a str {
         if self == Setup::Nodes { for_nodes } else { for_members }
     }

@@ -1,13 +1,13 @@
-//! Finds the voters that cannot be part of a quorum, for changes of the members.
+//! Finds the voters that cannot be part of a quorum, for the safety checks of membership changes.
 
 use super::monitor::status;
 use crate::context::facts::Fault;
 use crate::context::node::NodeContext;
 use kat_server::member::status::Row;
 
-/// Returns the ids, in hex, of the members that are silent, behind or partitioned in two checks in
-/// a row. Without a quorum no voter replicates, so such a check clears none: if both are such,
-/// the result is `None`.
+/// Returns the hex ids of the members that are down, behind or partitioned in two consecutive
+/// status checks. A check without a quorum is ignored, because no voter replicates then; `None` if
+/// neither check found a quorum.
 pub(crate) async fn stuck_voters(local: &NodeContext) -> Option<Vec<String>> {
     let first = check(local).await;
     if first.as_ref().is_some_and(Vec::is_empty) {
@@ -26,7 +26,7 @@ fn common(first: Option<Vec<String>>, second: Option<Vec<String>>) -> Option<Vec
 }
 
 async fn check(local: &NodeContext) -> Option<Vec<String>> {
-    // A member whose disk hangs can keep its connections, and still miss the time for its answer.
+    // A member whose disk hangs can keep its connections, and still fail to respond in time.
     let is_stuck = |node: &Row| {
         !node.is_up() || matches!(node.fault, Some(Fault::Behind | Fault::Partitioned))
     };

@@ -14,7 +14,8 @@
 use crate::context::facts::{Checks, Fault, NodeFacts, Role};
 use kat_server::member::status::{ELECTION_MAX, Row};
 
-/// The result of the count.
+/// The numbers of voters, of healthy voters and of tolerated failures, and whether there is a
+/// quorum.
 pub(super) struct Tally {
     pub(super) voters: usize,
     pub(super) voters_up: usize,
@@ -22,7 +23,7 @@ pub(super) struct Tally {
     pub(super) has_quorum: bool,
 }
 
-/// Counts the voters, and marks the members that answer but do not count.
+/// Counts the voters, and marks the members that respond but are behind or partitioned.
 pub(super) fn count(nodes: &mut [Row]) -> Tally {
     mark_behind(nodes);
     mark_partitioned(nodes);
@@ -42,7 +43,7 @@ pub(super) fn count(nodes: &mut [Row]) -> Tally {
     }
 }
 
-/// The part that stands still in a member that has answered just now, if it reports one.
+/// Returns which component of a responding member is stalled, if the member reports one.
 pub(super) fn stall(node: &Row) -> Option<&str> {
     node.reason.as_deref().filter(|_| node.is_up())
 }
@@ -67,13 +68,14 @@ pub(super) fn is_unconfirmed(nodes: &[Row]) -> bool {
     all.peek().is_some() && all.all(|checks| !checks.is_current)
 }
 
-/// Whether the reads of a member have failed for longer than an election takes.
+/// Whether a member's linearizable reads have failed for longer than an election takes.
 fn is_stalled(checks: &Checks) -> bool {
     checks.stalled_seconds.is_some_and(|seconds| seconds >= ELECTION_MAX)
 }
 
-/// Marks the members whose read has failed through a fault of their own. Without a quorum all
-/// reads fail: then only a member is behind that has a leader and does not get its entries.
+/// Marks as behind the members whose linearizable read has failed through their own fault. Without
+/// a quorum all reads fail, so a member is then behind only if it has a leader and lacks its
+/// entries.
 fn mark_behind(nodes: &mut [Row]) {
     let is_confirmed = nodes.iter().any(Row::is_current);
     let commit =
@@ -100,8 +102,9 @@ fn mark_partitioned(nodes: &mut [Row]) {
     }
 }
 
-/// Of the two ends of a broken link at most one is in the group; both choices are tried. Of groups
-/// of equal size, the one with the raft leader is taken.
+/// Returns the largest subset of `group` whose members all reach one another. At most one end of a
+/// broken link can be in it, so both choices are tried. On a tie, the subset with the raft leader
+/// wins.
 fn largest_group(group: Vec<&Row>) -> Vec<&Row> {
     let mut pairs = group.iter().flat_map(|from| group.iter().map(move |to| (*from, *to)));
     let Some((from, to)) = pairs.find(|(from, to)| broken_link(from, to).is_some()) else {

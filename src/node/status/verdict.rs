@@ -1,7 +1,7 @@
-//! [`Verdict`]: the status of a cluster of any kind, with all that the command and the page show.
+//! [`Verdict`]: the status of any kind of cluster, as the command and the status page show it.
 //!
 //! `tally.rs` decides which voters count. The raft leader knows how much of the log each member
-//! has, also of those that are down.
+//! has, even a member that is down.
 
 use std::cmp::Reverse;
 
@@ -14,8 +14,8 @@ use super::{lines, tally};
 use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
 use kat_server::member::status::{Line, Row, Survey};
 
-/// The status of a cluster. Its JSON extends that of the released `ClusterStatus`, which is all
-/// that a node of 0.2.0 sends.
+/// The status of a cluster: its health, members and problems. Its JSON extends that of the released
+/// `ClusterStatus`, which is all that a node of 0.2.0 sends.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[allow(missing_docs, reason = "`ClusterStatus` describes the fields")]
@@ -40,16 +40,17 @@ pub struct Verdict {
     pub setup: Setup,
     /// The phase of a migration from etcd, if there is one.
     migration: Option<Phase>,
-    /// The lines below the table of members.
+    /// The lines that `kat-agent status` prints below the table of members.
     #[serde(default)]
     pub lines: Vec<Line>,
-    /// The named endpoints that serve this cluster, each with the id of its member.
+    /// The operator's endpoints that serve this cluster: each URL with its member's id.
     #[serde(skip)]
     pub endpoints: Vec<(String, String)>,
 }
 
 impl Verdict {
-    /// Counts the voters of a survey. The result lacks the problems and the summary.
+    /// Builds a verdict from a survey, and counts its voters. The problems and the summary stay
+    /// empty.
     pub(super) fn counted(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
         let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
@@ -107,7 +108,7 @@ impl Verdict {
         let s = if tolerates == 1 { "" } else { "s" };
         self.summary =
             format!("{word}: {up} of {voters} voters up, tolerates {tolerates} more failure{s}");
-        // A voter that is down needs no more words than the count.
+        // A voter that is down already shows in the count, so its problem is not appended.
         let all = self.nodes.iter().filter(|it| it.role == Role::Voter);
         if let Some(worst) = worst.filter(|_| word == "CRITICAL" || all.clone().all(Row::is_up)) {
             self.summary.extend(["; ", &worst.text]);
@@ -119,8 +120,8 @@ impl Verdict {
     }
 }
 
-/// Says how much of the log a member has, from what the raft leader knows, or else from what
-/// the member says.
+/// Sets a member's log index and lag, from the raft leader's match index, or else from the member's
+/// own report.
 fn compare_log(node: &mut Row, leader: Option<&NodeFacts>) {
     let is_up = node.is_up();
     let matched = leader.and_then(|leader| leader.matched.get(&node.member).copied());

@@ -14,13 +14,13 @@ use kat_server::process::START;
 
 /// The key in a member's details with the reason why it was not checked.
 pub(super) const UNCHECKED: &str = "unchecked";
-/// The condition under which a node of a cluster without a quorum may be started.
+/// The warning about starting a node of a cluster that has no quorum, and may have been replaced.
 pub(crate) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
-/// The advice for a member that the command cannot ask.
+/// The advice for a member whose client port the command cannot reach.
 const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
                                        --endpoints; for TLS, give --cacert, --cert and --key";
-/// The condition of `UNLESS_REPLACED` for members that another supervisor runs.
+/// The equivalent of `UNLESS_REPLACED` for members that another supervisor runs.
 const UNLESS_RESTORED: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
 const COMPARE: &str = "wait for the election. If none succeeds, compare the members: etcdctl \
@@ -92,7 +92,7 @@ fn quorum(status: &Verdict, setup: Setup) -> Option<Problem> {
     })
 }
 
-/// A member that runs, and that the command cannot ask.
+/// Reports a member that runs, but whose client port the command cannot reach to check it.
 pub(super) fn unchecked(row: &Row) -> Option<Problem> {
     if !row.is_up() || row.fault != Some(Fault::Unreachable) {
         return None;
@@ -128,7 +128,7 @@ fn down(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
         };
         return Some(Problem::new(node.health_without(), text, fix));
     }
-    // The reason of the command names the client URL that it has tried.
+    // With etcd's API, the reason already names the client URL that was tried.
     let at = if setup == Setup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
     Some(Problem::new(node.health_without(), text, remedy(node, status, setup)))
@@ -137,7 +137,7 @@ fn down(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
 /// The advice for a member that does not answer.
 fn remedy(node: &Row, status: &Verdict, setup: Setup) -> String {
     let name = &node.name;
-    // A quorum that includes voters which do not answer: this may be one of them.
+    // If the quorum includes voters that do not respond here, this member may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
     if setup == Setup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
         return format!("it may run: {ADD_ENDPOINT}");
@@ -169,7 +169,7 @@ fn remedy(node: &Row, status: &Verdict, setup: Setup) -> String {
     if status.has_quorum { fix } else { format!("{fix}; {unless}") }
 }
 
-/// The voters that answer this node, but to which another voter cannot connect.
+/// Reports the voters that respond to this node, but to which the voter `from` cannot connect.
 fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
     let targets = status.nodes.iter().filter(|to| answers(from) && answers(to));
     let describe = |to: &Row| {
@@ -185,7 +185,7 @@ fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
     })
 }
 
-/// A member that answers this node, and says that a part of it stands still.
+/// Reports a member that responds, but says that one of its components is stalled.
 fn stuck(node: &Row, setup: Setup) -> Option<Problem> {
     let text = format!("{} is stuck: {}", node.name, stall(node)?);
     let fix = format!(
@@ -195,7 +195,7 @@ fn stuck(node: &Row, setup: Setup) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, fix))
 }
 
-/// A member that answers this node, but has no raft leader.
+/// Reports a member that responds, but has not heard from the cluster's raft leader.
 fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
     let seconds = node.fresh()?.leaderless_seconds?;
     let leader = status.raft_leader.as_ref().filter(|_| seconds >= ELECTION_MAX)?;
@@ -204,7 +204,7 @@ fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, "let both connect to the peer port of the other"))
 }
 
-/// A voter that runs, and does not apply what is committed.
+/// Reports a voter that runs, but has not applied the committed entries.
 fn behind(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
