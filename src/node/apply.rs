@@ -24,23 +24,23 @@ use kat_proto::units;
 use kat_server::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem, Wanted, load};
 use kat_server::errors::{Failure, Kind as Reason, store};
 
-/// The route of the admin socket.
+/// The admin socket route that applies a configuration.
 const PAGE: &str = "/config";
 
-/// How long the command waits for this node to take the new configuration.
+/// How long the handler waits for this node to write the new configuration to `kat-state.json`.
 const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// What the command sends.
+/// The request that `kat-agent config apply` sends to the local node.
 #[derive(Debug, Serialize, Deserialize)]
 struct Request {
     wanted: Wanted,
-    /// Whether nothing is to be changed.
+    /// Whether to report the changes without applying them.
     is_dry_run: bool,
 }
 
-/// Applies a file to the cluster of the node on this machine, and returns what has changed.
-/// Without a file, the one is used that `kat-agent run` finds. A dry run changes nothing.
+/// Applies a configuration file to the cluster of the local node, and returns the changes. Without
+/// `file`, it uses the file that `kat-agent run` would find. A dry run changes nothing.
 ///
 /// # Errors
 /// The file is wrong or belongs to another cluster, the node does not run, or there is no
@@ -56,7 +56,7 @@ pub async fn apply_config(
         let problem = Problem::new(Kind::NOTHING, "no cluster.kat was found", fix);
         return Err(Invalid::from(problem).into());
     }
-    // Standard input and pipes can be read once.
+    // Standard input and pipes can be read only once.
     let config = file.or_else(|| inputs.config.clone());
     let config = config.filter(|it| matches!(it, ConfigSource::File(path) if path.is_file()));
     let request = Request { wanted: parsed.wanted(), is_dry_run };
@@ -92,7 +92,7 @@ async fn apply(
         let json = spec.cluster_json();
         let value = keys::with_uid(&json, &record.uid);
         if keys::replace_config(&*local.state, &value, version).await.map_err(failed)? {
-            // `config print` reads the record.
+            // Wait for `kat-state.json`, because `config print` reads that file.
             let deadline = Instant::now() + RECORDED_WITHIN;
             while local.record()?.newest_config() != json && Instant::now() < deadline {
                 sleep(LOOK_EVERY).await;
@@ -102,7 +102,7 @@ async fn apply(
     }
 }
 
-/// Returns why a field may not have a value in this cluster, if so.
+/// Returns why this cluster cannot set `field` to the value `to`; `None` if the value is allowed.
 fn refuse(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
     let reader = local.replica.reader();
     match field {

@@ -1,7 +1,8 @@
-//! The keys of agents in the election: whose they are, and the removal of those that block it.
+//! Finds the agent that owns a key of the KAT Leader election, and removes keys that block it.
 //!
-//! Names need not differ, so an agent marks the ids of its leases, which its keys end with. A node
-//! then finds the keys of its earlier runs without a record that a crash could miss.
+//! Node names need not be unique, so an agent encodes its identity in its lease ids, and each
+//! election key ends with a lease id. A node can then find the keys of its earlier runs without a
+//! record on disk, which a crash could leave incomplete. The layout of a lease id is:
 //!
 //! ```text
 //!   0x6b6174 ("kat") │ 24 bits of the member id, or random without one │ a counter of 16 bits
@@ -22,13 +23,13 @@ use kat_state::{Compare, Error, EtcdStore, KV, LEADER_ELECTION, Op, StateStore a
 
 const MARK: u64 = 0x6b_6174;
 
-/// The most waiting candidates that one transaction removes.
+/// The maximum number of waiting candidates' keys that one transaction deletes.
 const REMOVED_MAX: usize = 100;
 
-/// How long a leader may take to resign before its node is removed.
+/// How long the KAT Leader may take to resign before its node is removed.
 const RESIGN_WITHIN: Duration = Duration::from_secs(1);
 
-/// The agent that a key belongs to.
+/// The 24-bit id of the agent that owns an election key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Owner(u64);
 
@@ -37,7 +38,8 @@ impl Owner {
         Owner::of_id(member.map_or_else(random, |it| it.identity().member.0))
     }
 
-    /// Returns `None` for another program, and for an agent before 0.5.0.
+    /// Returns the owner of an election key; `None` for a key of another program, or of an agent
+    /// before 0.5.0.
     pub(super) fn of_key(key: &str) -> Option<Owner> {
         let lease = u64::from_str_radix(key.rsplit('/').next()?, 16).ok()?;
         (lease >> 40 == MARK).then(|| Owner::of_id(lease >> 16))
@@ -52,7 +54,7 @@ impl Owner {
     }
 }
 
-/// The mark as it stands in a key, and at the end of a member id.
+/// Formats the owner as the six hex digits that appear in its keys and end its member id.
 impl std::fmt::Display for Owner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:06x}", self.0)
@@ -63,15 +65,16 @@ fn random() -> u64 {
     getrandom::u64().expect("the system has random numbers")
 }
 
-/// Unlike a list, a view leaves out keys that are not text.
+/// Lists the election keys. It reads a view, because a view skips keys that are not UTF-8.
 async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
     Ok(store.view(&format!("{LEADER_ELECTION}/")).await?.list()?.items)
 }
 
-/// Removes the keys of this node's earlier runs, so that the site does not wait for their leases.
+/// Deletes the election keys of this node's earlier runs, so that the election does not wait for
+/// their leases to expire.
 ///
-/// The agents that wait behind such a key may have crashed too, and lose their keys in the same
-/// transaction. None of them can lead while that key exists, and a live one campaigns again.
+/// The agents queued after a stale key may have crashed too, so the same transaction deletes their
+/// keys. None of them can lead while the stale key exists, and a live agent campaigns again.
 pub(super) async fn remove_stale(
     store: &EtcdStore,
     (member, node): (&Replica, &str),
@@ -104,7 +107,7 @@ pub(super) async fn remove_stale(
 }
 
 /// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
-/// the node cannot resign, and the site would wait until its lease expires.
+/// the node cannot resign, and the election would wait until its lease expires.
 pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
     let (store, node) = (&*local.state, member.name.as_str());
     let is_its = |kv: &KV| {
@@ -130,8 +133,8 @@ pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
     }
 }
 
-/// Writes the key of a leader again, and waits for its deletion. The leader then stops before the
-/// next one wins, which a plain deletion does not ensure.
+/// Asks the KAT Leader to resign by rewriting its election key, and waits for the key's deletion.
+/// The leader then stops before its successor wins, which a plain deletion does not ensure.
 async fn ask_to_resign(local: &NodeContext, key: &str) -> Option<()> {
     let (ignore_value, ignore_lease) = (true, true);
     let put =

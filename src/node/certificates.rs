@@ -1,4 +1,4 @@
-//! The certificates of a running node: made at its first start, and renewed in time.
+//! Creates a node's certificates at its first start, and renews them before they expire.
 //!
 //! A node without certificates still starts, because its store must stay available to this
 //! machine. Other nodes cannot connect to it until the operator has corrected the reason, which
@@ -19,10 +19,10 @@ use crate::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, retire};
 use kat_server::config::Config;
 use kat_server::errors::Report;
 
-/// How often a running node looks at the date of its certificate.
+/// How often a running node checks whether its certificate is due for renewal.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// The owner of a node's certificate.
+/// Returns the subject of this node's certificate: its name, host names, addresses and lifetime.
 pub(super) fn subject(config: &Config) -> Subject {
     let local = ["localhost", "127.0.0.1", "::1", NODE_NAME].map(str::to_owned);
     let own = [config.node_name.clone(), config.address.host.clone()];
@@ -30,7 +30,7 @@ pub(super) fn subject(config: &Config) -> Subject {
     hosts.push(config.address.ip.to_string());
     hosts.extend(config.spec.extra_sans.iter().cloned());
     for host in &mut hosts {
-        // An address has several spellings, and certificates have one.
+        // An IP address has several spellings, so use the canonical form that certificates have.
         if let Ok(address) = host.parse::<IpAddr>() {
             *host = address.to_string();
         }
@@ -40,12 +40,12 @@ pub(super) fn subject(config: &Config) -> Subject {
     Subject { name: config.node_name.clone(), hosts, days: config.spec.cert_lifetime_days }
 }
 
-/// Tells whether [`prepare`] would only read files.
+/// Returns whether [`prepare`] would only read files, and write none.
 pub(super) fn are_prepared(config: &Config, paths: &Paths) -> bool {
     Pki::is_prepared(&paths.pki_dir, &subject(config))
 }
 
-/// Makes or renews the certificates, and loads them.
+/// Creates or renews the node's certificates, and loads them. Logs a failure and returns `None`.
 pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option<NodeTls> {
     // Other members would not accept the certificates of another CA.
     let is_alone = record.members <= 1;
@@ -58,7 +58,7 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option
     pki.and_then(load).inspect_err(log_failure).ok()
 }
 
-/// Renews the certificates in time, and at SIGHUP. It never returns.
+/// Renews the certificates when they are due, checking periodically and on SIGHUP. Never returns.
 pub(super) async fn keep(local: NodeContext) {
     // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
@@ -90,7 +90,7 @@ pub(super) async fn keep(local: NodeContext) {
     }
 }
 
-/// Reports the dates of the certificates to the status and to Prometheus.
+/// Publishes the expiry times of the node and CA certificates to the status and to Prometheus.
 pub(super) fn publish_facts(local: &NodeContext) {
     let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
     let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
@@ -104,8 +104,8 @@ pub(super) fn publish_facts(local: &NodeContext) {
     });
 }
 
-/// Sets the keys and certificates of a removed node aside. The removal may be a mistake, and they
-/// may be the last copy of the CA.
+/// Moves the keys and certificates of a removed node into a subdirectory. They are not deleted,
+/// because the removal may be a mistake, and they may be the last copy of the CA.
 pub(super) fn set_aside_if_removed(paths: &Paths) {
     let is_removed = |found| match found {
         // Keys outside the data directory may serve the member that has replaced this one.

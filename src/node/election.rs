@@ -6,8 +6,8 @@
 //!
 //! A new raft leader restarts the TTL of every lease, and adds one election timeout. So if a lost
 //! node held both roles, the next KAT Leader follows within the TTL plus three election timeouts.
-//! After all nodes have restarted, the others wait for the lease of the last KAT Leader unless that
-//! node returns, because it may only be cut off.
+//! After all nodes have restarted, the other nodes wait for the lease of the last KAT Leader unless
+//! that node returns, because it may only be partitioned.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
@@ -27,25 +27,25 @@ use kat_core::replica::Replica;
 use kat_core::tasks::boxed;
 use kat_state::{Error, EtcdStore, Leader, Leadership, LostReason, Revision, StateStore};
 
-/// The pause before a node campaigns again after it lost leadership. A random part of up to
-/// the same length is added.
+/// The delay before a node campaigns again after it lost leadership. A random jitter of up to the
+/// same length is added.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a node that stops waits for its resignation.
+/// How long a KAT Leader that shuts down waits for the store to confirm its resignation.
 const RESIGN_WITHIN: Duration = Duration::from_secs(3);
 
-/// The role of this node.
+/// The role of this node in the KAT Leader election, which is separate from raft's election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// The leader is not known.
     Unknown,
-    /// This node leads, and holds this key.
+    /// This node is the KAT Leader, and holds the given election key.
     Leader(HeldKey),
-    /// The node with this name leads.
+    /// Another node, with the given name, is the KAT Leader.
     Observer(String),
 }
 
-/// The tasks with which a node takes part in the election.
+/// The tasks with which a node campaigns for KAT Leader and observes the current leader.
 pub(super) struct Election {
     store: Arc<dyn StateStore>,
     tasks: JoinSet<()>,
@@ -54,8 +54,8 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Starts to campaign and to observe, under the node's name. `member` is that of the node, if
-    /// it has one.
+    /// Starts to campaign and to observe, under the node's name. `member` is the node's replica;
+    /// `None` if the node uses an external store.
     pub(super) fn enter(
         store: Arc<EtcdStore>,
         member: Option<Replica>,
@@ -83,13 +83,13 @@ impl Election {
         Election { store, tasks, leaving, role }
     }
 
-    /// The role of the node, and its changes.
+    /// Returns a receiver for the node's current role in the election.
     pub(super) fn role(&self) -> watch::Receiver<Role> {
         self.role.clone()
     }
 
-    /// Resigns or withdraws, and closes the connection to the store. This is the first step
-    /// when a node stops, so that the site gets another leader.
+    /// Resigns or withdraws, and closes the connection to the store. This is the first step of a
+    /// node's shutdown, so that another node can become the KAT Leader.
     pub(super) async fn shut_down(mut self) {
         let step = "1/4";
         let leads = matches!(*self.role.borrow(), Role::Leader(_));
@@ -160,11 +160,12 @@ impl Candidate {
             () = self.asked_to_resign(leadership) => {}
         }
         self.on_lost(Some(LostReason::Resigned));
-        // The other members carry it out, although a stuck one cannot confirm that.
+        // The other members apply the resignation, although a stuck member cannot confirm it.
         self.store.resign().await.ok();
     }
 
-    /// Returns once the own key was written again (`candidates.rs`).
+    /// Returns once this node's election key is rewritten, which is a request to resign
+    /// (`candidates.rs`).
     async fn asked_to_resign(&self, Leadership { key, create_revision, .. }: &Leadership) {
         loop {
             let events = self.store.watch_key(key, Revision(0)).await;
@@ -179,8 +180,8 @@ impl Candidate {
         }
     }
 
-    /// Returns once the member has been stuck for as long as the lease lives, if other voters
-    /// exist. It would go on renewing the lease, which needs no disk.
+    /// Returns once the local member has been stuck for the lease's TTL, if other voters exist. A
+    /// stuck member would otherwise keep renewing the lease, because a keep-alive needs no disk.
     async fn stuck(&self) {
         let Some(member) = &self.member else { return std::future::pending().await };
         let ttl = Duration::from_secs(self.ttl_seconds.unsigned_abs());
@@ -239,7 +240,8 @@ impl Candidate {
         }
     }
 
-    /// Handles a change of the leader. `on_elected` handles it if this node leads.
+    /// Handles a change of the KAT Leader to another node. `on_elected` handles this node's own
+    /// win.
     fn on_leader(&self, leader: Option<&Leader>) {
         let Some(Leader { id, key, .. }) = leader else {
             return tracing::debug!("there is no leader");

@@ -14,8 +14,8 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&small_file::read(path, CONFIG_BYTES_MAX).ok()?).ok()
 }
 
-/// Writes a JSON file unless it has this content. The file is not synced: a torn file is ignored,
-/// and written again at the next start.
+/// Writes a JSON file unless it already has the same content. There is no fsync: a torn file is
+/// ignored, and written again at the next start.
 pub(crate) fn write_json(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let text = serde_json::to_vec(content)?;
     let is_current = small_file::read(path, CONFIG_BYTES_MAX).is_ok_and(|found| found == text);

@@ -1,13 +1,12 @@
 //! The keys of a cluster in the store: its UID, its name and its configuration.
 //!
-//! `init` writes them in one transaction, and only if there is no UID yet. A running node
-//! has a copy in its record, and restores keys that a client has deleted. Values that a client
-//! has changed are restored by the KAT Leader alone: if every node did that, two nodes with
-//! different copies would overwrite each other's values without end. Deliberately not here: the
-//! keys of the election.
+//! `init` writes these keys in one transaction, and only if there is no UID yet. A running node has
+//! a copy in `kat-state.json`, and restores keys that a client has deleted. Only the KAT Leader
+//! restores values that a client has changed: if every node did that, two nodes with different
+//! copies would overwrite each other's values forever. Deliberately not here: the election keys.
 //!
-//! The stored configuration names its cluster, because `etcdctl make-mirror` copies it like any
-//! other key. One that names another cluster is never applied.
+//! The stored configuration includes its cluster's UID, because `etcdctl make-mirror` copies it
+//! like any other key. A configuration with another cluster's UID is never applied.
 
 use std::time::Duration;
 
@@ -19,32 +18,34 @@ use kat_proto::ids::Revision;
 use kat_server::config::Stored;
 use kat_state::{Compare, Error, KV, Op, OpResult, StateStore};
 
-/// The prefix of the keys.
+/// The common prefix of the cluster's UID, name and configuration keys.
 const PREFIX: &str = "/kat/config/";
 
 pub(super) const CLUSTER_UID: &str = "/kat/config/cluster_uid";
 pub(super) const CLUSTER_NAME: &str = "/kat/config/cluster_name";
 pub(super) const CLUSTER_CONFIG: &str = "/kat/config/cluster_config";
 
-/// The field of the stored configuration with the UID. Releases up to 0.4.0 ignore it.
+/// The field of the stored configuration that holds the cluster UID. Releases up to 0.4.0 ignore
+/// it.
 const UID_FIELD: &str = "clusterUID";
-/// How long a configuration without that field waits for the other keys of a copy.
+/// How long to wait before accepting a changed configuration that has no UID field. If a mirror
+/// copied it from another cluster, that cluster's UID key arrives within this time.
 const COPIED_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often a transaction is tried whose response may have been lost.
+/// The maximum number of attempts for a transaction whose response may have been lost.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// The values of the keys.
+/// The cluster's UID, name and configuration, as stored under `/kat/config/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Cluster {
     pub(super) uid: String,
     pub(super) stored: Stored,
 }
 
-/// How long to wait before keys are read again that cannot be watched.
+/// The delay before the cluster's keys are read again when they cannot be watched.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// Reads the keys; `None` if the store has no UID.
+/// Reads the cluster's UID, name and configuration; `None` if the store has no UID.
 pub(super) async fn read(store: &dyn StateStore) -> Result<Option<Cluster>, Error> {
     let ([uid, name, config], _) = get_all(store).await?;
     let stored = Stored {
@@ -54,7 +55,7 @@ pub(super) async fn read(store: &dyn StateStore) -> Result<Option<Cluster>, Erro
     Ok(uid.map(|uid| Cluster { uid: text(&uid), stored }))
 }
 
-/// Returns a configuration as it is stored.
+/// Adds the cluster UID to a JSON configuration, which gives the value to store.
 pub(super) fn with_uid(json: &str, uid: &str) -> String {
     let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(json) else {
         return json.to_owned();
@@ -63,7 +64,7 @@ pub(super) fn with_uid(json: &str, uid: &str) -> String {
     Value::Object(fields).to_string()
 }
 
-/// Returns the configuration in a stored value, and the UID that the value names.
+/// Splits a stored value into the JSON configuration and its cluster UID field, if it has one.
 pub(super) fn without_uid(value: &str) -> (String, Option<Value>) {
     let mut fields = serde_json::from_str::<Map<String, Value>>(value).unwrap_or_default();
     match fields.remove(UID_FIELD) {
@@ -76,7 +77,7 @@ fn text(kv: &KV) -> String {
     String::from_utf8_lossy(&kv.value).into_owned()
 }
 
-/// Reads the three keys, and the revision at which they had these values.
+/// Reads the UID, name and configuration keys, and returns them with the revision of the read.
 async fn get_all(store: &dyn StateStore) -> Result<([Option<KV>; 3], Revision), Error> {
     let gets = [CLUSTER_UID, CLUSTER_NAME, CLUSTER_CONFIG].map(Op::get);
     let done = store.do_transaction(&[], &gets, &[]).await?;
@@ -88,7 +89,7 @@ async fn get_all(store: &dyn StateStore) -> Result<([Option<KV>; 3], Revision), 
     Ok(([next(), next(), next()], done.revision))
 }
 
-/// Reads the configuration, and the version of its key; `None` if it was deleted.
+/// Reads the stored configuration and the version of its key; `None` if the key was deleted.
 pub(super) async fn read_config(
     store: &dyn StateStore,
 ) -> Result<Option<(String, Revision)>, Error> {
@@ -96,7 +97,8 @@ pub(super) async fn read_config(
     Ok(config.map(|config| (without_uid(&text(&config)).0, config.version)))
 }
 
-/// Replaces the configuration unless its key has another version; tells whether it did.
+/// Replaces the stored configuration if its key still has `expected_version`. Returns whether it
+/// was replaced.
 pub(super) async fn replace_config(
     store: &dyn StateStore,
     value: &str,
@@ -107,9 +109,9 @@ pub(super) async fn replace_config(
     Ok(store.do_transaction(&checks, &puts, &[]).await?.committed)
 }
 
-/// Restores deleted keys from the copy of a node, and if it leads, changed values of the UID and
-/// the name. `newest` takes the place of another cluster's configuration. Returns the configuration
-/// in the store, and the revision at which it was read.
+/// Restores deleted cluster keys from the node's `copy`. The KAT Leader also restores a changed UID
+/// or name, and overwrites another cluster's configuration with `newest`. Returns the configuration
+/// to use, and the revision at which the keys were read.
 pub(super) async fn restore(
     store: &dyn StateStore,
     copy: &Cluster,
@@ -155,7 +157,7 @@ pub(super) async fn restore(
     }
 }
 
-/// Waits until a key may have changed after a revision.
+/// Waits until a key under `/kat/config/` may have changed after the revision `since`.
 pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
     let Some(since) = since else { return sleep(RETRY_AFTER).await };
     let event = match store.watch_prefix(PREFIX, Revision(since.0 + 1)).await {
@@ -168,8 +170,8 @@ pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
     }
 }
 
-/// Writes the keys unless the store has a cluster already. Returns the values that the
-/// store has then.
+/// Writes the cluster's UID, name and configuration, unless the store has a UID already. Returns
+/// the values that are in the store afterwards.
 pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<Cluster, Error> {
     let checks = [Compare { key: CLUSTER_UID.into(), expected_version: Revision(0) }];
     let Cluster { uid, stored } = cluster;
@@ -180,7 +182,7 @@ pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<
     ];
     let mut attempt = 1;
     loop {
-        // The comparison makes it safe to repeat a transaction that was carried out.
+        // The comparison makes it safe to retry a transaction that has already committed.
         let done = match store.do_transaction(&checks, &puts, &[]).await {
             Ok(_) => read(store).await,
             Err(error) => Err(error),

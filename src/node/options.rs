@@ -1,4 +1,4 @@
-//! The options of the member of a node, from the configuration.
+//! Derives the options of a node's member from the node's configuration.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use kat_server::config::{Config, Spec};
 use kat_server::member::{self, History, lease_ttl_min};
 use kat_wire::api;
 
-/// The options of the raft node and of the store, whose quota may depend on its file system.
+/// Returns the raft and store options. The store's quota may depend on the size of the file system
+/// that holds `data_dir`.
 pub(super) fn replica_options(config: &Config, data_dir: &Path) -> replica::Options {
     member::replica_options(&api_options(config), quota(config.spec.store_quota_mib, data_dir))
 }
 
-/// The options of the API.
+/// Returns the options of the etcd API server.
 pub(super) fn api_options(config: &Config) -> api::Options {
     let election = Duration::from_millis(config.spec.store_profile.election_millis().into());
     api::Options {
@@ -29,7 +30,8 @@ pub(super) fn api_options(config: &Config) -> api::Options {
     }
 }
 
-/// The largest size of the store in bytes, for a value of `storeQuotaMiB`.
+/// Converts a value of `storeQuotaMiB` to the store's quota in bytes. For 0, the quota is a share
+/// of the data directory's file system.
 pub(super) fn quota(mib: u64, data_dir: &Path) -> i64 {
     let bytes = match mib {
         0 => space::share(data_dir),

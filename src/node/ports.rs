@@ -18,10 +18,10 @@ use kat_server::member::Listeners;
 use kat_server::process::check_open_files;
 use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
 
-/// Connections that may wait for a listener that is not served yet.
+/// The listen backlog: how many connections may queue until the node accepts them.
 const WAITING_MAX: u32 = 1024;
 
-/// Bound ports. Connections wait until they are served.
+/// The bound TCP listeners of a node, before TLS is added. Connections queue until they are served.
 pub(super) struct Ports {
     clients: Vec<Bound>,
     peers: Vec<Bound>,
@@ -36,9 +36,9 @@ struct Bound {
 
 /// The listeners of a node, with TLS where it is needed.
 pub(super) struct Served {
-    /// Those of its member.
+    /// The client, peer and metrics listeners of the node's member.
     pub(super) member: Listeners,
-    /// Those for nodes that join.
+    /// The listeners of the join port, to which new nodes connect.
     pub(super) joining: Vec<Listener>,
 }
 
@@ -49,7 +49,8 @@ impl Ports {
         Ports::bind_new(config, None).await
     }
 
-    /// Binds the ports of a node that has moved, except those that it has had since its start.
+    /// Binds the ports at a node's new address, except those that `start`, its configuration at
+    /// startup, has bound already.
     pub(super) async fn bind_moved(config: &Config, start: &Config) -> Result<Ports, Report> {
         Ports::bind_new(config, Some(start)).await
     }
@@ -84,7 +85,7 @@ impl Ports {
         })
     }
 
-    /// Adds TLS. Without certificates, the ports that need them are closed.
+    /// Adds TLS to the listeners that need it. If `tls` is `None`, those listeners are closed.
     pub(super) fn secure(self, tls: Option<&NodeTls>) -> Served {
         Served {
             member: Listeners {
@@ -110,8 +111,8 @@ fn secure(ports: Vec<Bound>, tls: Option<&Tls>) -> Vec<Listener> {
     ports.into_iter().filter_map(secure).collect()
 }
 
-/// Binds all addresses. A machine may have no IPv6 loopback address: that one is left
-/// out if there is another address.
+/// Binds all addresses; the bool marks an address for TLS. If the machine has no IPv6 loopback
+/// address, that address is skipped, unless it is the only one.
 async fn bind_all(places: &[(SocketAddr, bool)], config: &Config) -> Result<Vec<Bound>, Report> {
     let mut bound: Vec<Bound> = Vec::new();
     for (at, (address, is_secure)) in places.iter().enumerate() {
@@ -182,7 +183,7 @@ fn refused(address: SocketAddr, why: &io::Error) -> Report {
     }
 }
 
-/// Names the process that listens on a port, if this user may see it.
+/// Returns the id and name of the process that listens on a port, if this user may see it.
 fn process_on(port: u16) -> Option<(u32, String)> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         fs::read_to_string(table).ok()?.lines().skip(1).find_map(|line| {

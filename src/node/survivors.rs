@@ -1,7 +1,7 @@
-//! What the other members of a cluster have, for `kat-agent recover` on a node that is stopped.
+//! Queries the log positions of the other members, for `kat-agent recover` on a stopped node.
 //!
-//! A member that runs answers on its peer port, also without a quorum. One that is stopped cannot
-//! answer: there, the operator runs the same command.
+//! A running member responds on its peer port, even without a quorum. A stopped member cannot
+//! respond, so the operator runs the same command on its machine.
 
 use std::fmt;
 use std::path::Path;
@@ -34,29 +34,31 @@ use kat_wire::api::AgentClient;
 use kat_wire::net::tls::Revoked;
 use kat_wire::transport::OPEN_TO_REVOKED;
 
-/// Where a member says how far its store has come, on its peer port. The id of the cluster of the
-/// node that asks follows, and after a `?` that of its member.
+/// The peer port route at which a member reports its log position. The caller appends its cluster
+/// id, then `?` and its member id.
 pub(super) const PAGE: &str = OPEN_TO_REVOKED;
 
-/// The same on the join port, for a node whose CA was replaced.
+/// The join port route for the position request, for a caller whose CA was replaced.
 pub(super) const ON_JOIN_PORT: &str = "/join/position/";
 
-/// How long the members have to answer. They are asked at the same time.
+/// The timeout for a member's response. All members are queried concurrently.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a member says.
+/// A member's response to the position request: its log position, and its relation to the caller's
+/// cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Answer {
     cluster: Relation,
     position: Position,
-    /// The term and index that the member which asks has promised to keep. With less, it is
-    /// refused when it starts.
+    /// The term and log index that the caller has acknowledged, as far as the responder knows. If
+    /// the caller restarts with less, the responder refuses it.
     #[serde(default)]
     promised: (u64, u64),
-    /// The ids of the members whose cluster it has replaced by `snapshot restore`.
+    /// The ids of the members whose cluster the responder has replaced by `snapshot restore`.
     #[serde(default)]
     predecessors: Vec<String>,
-    /// The node on which its own cluster was replaced, if it has learnt that.
+    /// The node on which the responder's own cluster was replaced, if the responder has learnt
+    /// that.
     #[serde(default)]
     replaced_by: Option<String>,
 }
@@ -72,8 +74,8 @@ impl Answer {
         Ok(answer)
     }
 
-    /// The node on which the cluster of the node that asked was replaced, if this response from a
-    /// member proves that it was. Another cluster at the member's address proves nothing.
+    /// Returns the node on which the caller's cluster was replaced, if this response from `member`
+    /// proves a replacement. An unrelated cluster at the member's address proves nothing.
     pub(super) fn replacement(self, member: &Member) -> Option<String> {
         match self.cluster {
             Relation::Recovered if member.name.is_empty() => Some(member.peer_ur_ls.join(", ")),
@@ -84,37 +86,37 @@ impl Answer {
     }
 }
 
-/// What the cluster of the member that answers is to the one that asks. A recovery makes another
-/// cluster of the same.
+/// The relation of the responder's cluster to the caller's cluster. A recovery gives a cluster a
+/// new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Relation {
-    /// The same.
+    /// The responder and the caller are in the same cluster.
     Same,
-    /// It was the same until the member was recovered or restored.
+    /// The responder was in the caller's cluster until it was recovered or restored.
     Recovered,
-    /// Another one: the recovery of the node that asks was interrupted.
+    /// The responder is in another cluster, as after an interrupted recovery of the caller.
     Other,
 }
 
-/// Another member, and its answer, or why there is none.
+/// Another member of the cluster, with its position response or the reason why there is none.
 pub(super) struct Other {
     pub(super) member: Member,
     answer: Result<Answer, String>,
 }
 
-/// The route on the peer port.
+/// Returns the peer port route that reports this member's log position.
 pub(super) fn for_members() -> Router<NodeContext> {
     Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
 }
 
-/// The route on the join port.
+/// Returns the join port route that reports whether this cluster has replaced the caller's.
 pub(super) fn for_join_port() -> Router<NodeContext> {
     Router::new().route(&format!("{ON_JOIN_PORT}{{cluster}}"), get(answer_outsider))
 }
 
-/// Answers a caller without a valid certificate: it learns only whether this cluster has replaced
-/// its own.
+/// Responds to a caller without a valid certificate. The caller learns only whether this cluster
+/// has replaced the caller's cluster.
 async fn answer_outsider(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
@@ -163,7 +165,7 @@ async fn answer(
     Ok(Json(Answer { cluster, position, promised, predecessors, replaced_by }))
 }
 
-/// Asks members as this node of their cluster, whose keys are in a directory.
+/// Queries the log positions of `members`, authenticating as this node with the keys in `pki_dir`.
 pub(super) async fn ask(
     own: Identity,
     node: &Subject,
@@ -204,7 +206,7 @@ async fn question(
 }
 
 impl Other {
-    /// What the operator calls it.
+    /// Returns the member's name for messages to the operator.
     pub(super) fn name(&self) -> &str {
         match self.member.name.as_str() {
             "" => "a member that never started",
@@ -225,32 +227,33 @@ impl fmt::Display for Other {
     }
 }
 
-/// What the operator should do, as far as the members that answer show it.
+/// The advice of `kat-agent recover`, based on the positions of the members that responded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Advice {
-    /// To go on with this node: none of them has newer data.
+    /// Recover from this node: no member that responded has newer data.
     UseThis,
-    /// To go on with this one, whose data is newer.
+    /// Recover from the named member, whose data is newer.
     UseOther(String),
-    /// To start this node: with those that run, the cluster has a quorum.
+    /// Start this node without a recovery: together with the running members, it makes a quorum.
     Start,
-    /// To join this one, which was recovered without this node.
+    /// Join the named member, which was recovered without this node.
     Join(String),
-    /// To join the cluster of this one again: it has a quorum, and refuses the old data of this
-    /// node.
+    /// Join the named member's cluster again: that cluster has a quorum, and refuses this node's
+    /// outdated data.
     JoinAgain(String),
-    /// To choose one of two clusters: a node was recovered although the others have a quorum.
+    /// Choose one of two clusters: a node was recovered although the other members have a quorum.
     Choose {
         recovered: String,
-        /// What that node has.
+        /// The log position of the recovered node.
         position: Position,
-        /// The newest data of the others.
+        /// The newest log position among the members that were not recovered.
         of_others: Position,
     },
 }
 
 impl Advice {
-    /// The advice for a node with this position and term in a cluster with these other members.
+    /// Computes the advice from this node's log position and term, and the other members'
+    /// responses.
     pub(super) fn new(has_vote: bool, position: Position, term: Term, others: &[Other]) -> Advice {
         let of = |relation: Relation| {
             let answers = others.iter().filter_map(|it| Some((it, it.answer.as_ref().ok()?)));
@@ -278,7 +281,8 @@ impl Advice {
         }
     }
 
-    /// Why the cluster should not go on with this node.
+    /// Returns the error that refuses a recovery from this node; `None` if the recovery may
+    /// proceed.
     pub(super) fn refusal(&self) -> Option<Report> {
         let (what, fix) = match self {
             Advice::UseThis => return None,
@@ -417,7 +421,7 @@ mod tests {
         let of_other = |relation| other("b", false, Some((relation, position(9, 9))));
         let recovered = of_other(Relation::Recovered);
         assert_eq!(advice(true, &[recovered, down("c")]), Advice::Join("b".to_owned()));
-        // An interrupted recovery goes on.
+        // An interrupted recovery resumes.
         assert_eq!(advice(true, &[of_other(Relation::Other), down("c")]), Advice::UseThis);
     }
 
