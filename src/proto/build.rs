@@ -23,12 +23,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for folder in FOLDERS {
         println!("cargo::rerun-if-changed={folder}");
     }
-    // Clones share a build directory (`Makefile`), and all crates of kat depend on this one.
+    // Git clones share a build directory (see `Makefile`). All crates of kat depend on this crate,
+    // so a change of checkout rebuilds them all.
     println!("cargo::rerun-if-env-changed=KAT_CHECKOUT");
     let files = Vec::from_iter(FILES.iter().map(|file| Path::new("files").join(file)));
     let folders = Vec::from_iter(FOLDERS.iter().map(PathBuf::from));
     tonic_prost_build::configure()
-        // The API reads its methods from this file, and the JSON gateway all messages.
+        // The API reads its methods from this descriptor set, and the JSON gateway its messages.
         .file_descriptor_set_path(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin"))
         // For protoc before 3.15, as on Ubuntu 22.04.
         .protoc_arg("--experimental_allow_proto3_optional")

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use http::uri::Authority;
 
-/// Where a server listens, or where a client finds it.
+/// A parsed URL that a server listens on or a client connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// Whether connections use TLS.
     pub is_secure: bool,
-    /// The socket.
+    /// The TCP address or Unix socket path.
     pub socket: Socket,
 }
 
@@ -25,7 +25,7 @@ pub enum Socket {
     Unix(PathBuf),
 }
 
-/// What is wrong with a URL. The texts are etcd's.
+/// The reason why a URL is invalid. The error messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrl {
     /// The scheme is missing or unknown.
@@ -34,7 +34,7 @@ pub enum BadUrl {
     /// The host or the port is missing or invalid.
     #[error("URL address does not have the form \"host:port\"")]
     Address,
-    /// Something follows the port.
+    /// A path follows the port.
     #[error("URL must not contain a path")]
     Path,
 }
@@ -43,21 +43,20 @@ impl Endpoint {
     /// Parses a URL.
     ///
     /// # Errors
-    /// It has another form, or no port.
+    /// The URL is malformed or has no port.
     pub fn parse(url: &str) -> Result<Endpoint, BadUrl> {
         parse(url, None)
     }
 
-    /// Parses a URL that may lack its port.
+    /// Parses a URL, and uses `port_default` if the URL has no port.
     ///
     /// # Errors
-    /// It has another form.
+    /// The URL is malformed.
     pub fn parse_or_port(url: &str, port_default: u16) -> Result<Endpoint, BadUrl> {
         parse(url, Some(port_default))
     }
 
-    /// The address to listen on. There is none for a unix socket, nor for a DNS name other than
-    /// `localhost`.
+    /// Returns the listen address; `None` for a Unix socket or a DNS name other than `localhost`.
     pub fn socket_addr(&self) -> Option<SocketAddr> {
         let Socket::Tcp(host, port) = &self.socket else { return None };
         let ip = match host.as_str() {
@@ -67,7 +66,7 @@ impl Endpoint {
         Some(SocketAddr::new(ip, *port))
     }
 
-    /// The host, as a certificate names it; a unix socket has none.
+    /// Returns the host name or IP address, without brackets; `None` for a Unix socket.
     pub fn host(&self) -> Option<&str> {
         match &self.socket {
             Socket::Tcp(host, _) => Some(host),
@@ -75,7 +74,7 @@ impl Endpoint {
         }
     }
 
-    /// The port; a unix socket has none.
+    /// Returns the TCP port; `None` for a Unix socket.
     pub fn port(&self) -> Option<u16> {
         match self.socket {
             Socket::Tcp(_, port) => Some(port),
@@ -117,7 +116,7 @@ fn parse(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
 fn tcp(rest: &str, port_default: Option<u16>) -> Result<Socket, BadUrl> {
     let (address, has_path) = rest.split_once('/').map_or((rest, false), |(it, _)| (it, true));
     let port = match address.rsplit_once(':') {
-        // A colon inside the brackets of an IPv6 address begins no port.
+        // A colon inside the brackets of an IPv6 address is not the port separator.
         Some((_, port)) if !port.ends_with(']') => port.parse().ok(),
         _ => port_default,
     };

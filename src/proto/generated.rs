@@ -21,12 +21,12 @@
 /// The descriptors of all messages and services, written by the build.
 pub static DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Keys and events.
+/// etcd's key-value pairs and watch events.
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
 
-/// Users, roles, rights.
+/// etcd's users, roles and permissions.
 pub mod authpb {
     tonic::include_proto!("authpb");
 }
@@ -36,24 +36,24 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// etcd's locks.
+/// etcd's lock service.
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
 }
 
-/// etcd's elections.
+/// etcd's election service.
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// The standard health service.
+/// The standard gRPC health service.
 pub mod health {
     tonic::include_proto!("grpc.health.v1");
 }
 
 /// kat's own formats.
 pub mod kat {
-    /// What a raft entry holds.
+    /// The payload of raft log entries.
     pub mod log {
         tonic::include_proto!("kat.log");
     }
@@ -61,24 +61,24 @@ pub mod kat {
     pub mod peer {
         tonic::include_proto!("kat.peer");
     }
-    /// The entries and the log files of stock etcd.
+    /// The raft entries and WAL records of stock (unmodified) etcd.
     pub mod etcd_log {
         tonic::include_proto!("kat.etcd_log");
     }
-    /// The end of a migration from etcd.
+    /// The messages that finish a migration from etcd.
     pub mod migration {
         tonic::include_proto!("kat.migration");
     }
-    /// The objects of an archive.
+    /// The objects of the archive, kat's continuous backup.
     pub mod archive {
         tonic::include_proto!("kat.archive");
     }
-    /// The queries of an administrator.
+    /// The service for administrative queries, such as `status`.
     pub mod query {
         tonic::include_proto!("kat.query");
     }
 
-    /// The byte before an `etcd_log::ConfChange` in memory, where entries have no type. It begins
-    /// no protobuf message, and is neither stored nor sent.
+    /// The prefix byte that marks an `etcd_log::ConfChange` in memory, where entries have no type
+    /// field. No protobuf message starts with this byte. It is neither stored nor sent.
     pub const CONF_CHANGE_TAG: u8 = 0x07;
 }

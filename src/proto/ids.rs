@@ -26,16 +26,16 @@ macro_rules! id {
 }
 
 id!(
-    /// A member of the cluster, derived as etcd derives it; never zero.
+    /// The ID of a cluster member, derived as in etcd; never zero.
     MemberId(u64), "{:x}");
 id!(
-    /// The cluster itself, derived as etcd derives it.
+    /// The ID of a cluster, derived as in etcd.
     ClusterId(u64), "{:x}");
 id!(
-    /// A lease. Any value but zero, negative ones included; zero is "none".
+    /// The ID of a lease, which may be negative. Zero means no lease.
     LeaseId(i64), "{:x}");
 id!(
-    /// A place in the raft log. The first entry is 1.
+    /// The position of an entry in the raft log. The first entry has index 1.
     LogIndex(u64), "{}");
 id!(
     /// A raft term.
@@ -45,12 +45,12 @@ id!(
     Revision(i64), "{}");
 
 impl MemberId {
-    /// The id of a member, as etcd derives it: the beginning of the SHA-1 of its
-    /// peer URLs, sorted and joined, and of `salt`, which is the cluster's token
-    /// for those who found it and a time in seconds for those who come later.
+    /// Derives a member ID as etcd does: the first 8 bytes of the SHA-1 of the sorted peer URLs and
+    /// `salt`. The salt is the cluster token for initial members, and a time in seconds for members
+    /// that are added later.
     ///
-    /// So the ids follow from the configuration of a cluster, before any member
-    /// has started.
+    /// The IDs of the initial members therefore follow from the cluster's configuration, before any
+    /// member has started.
     pub fn derived(peer_urls: &[String], salt: &str) -> MemberId {
         let mut sorted: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
         sorted.sort_unstable();
@@ -59,7 +59,7 @@ impl MemberId {
 }
 
 impl ClusterId {
-    /// The id of the cluster that these members found, as etcd derives it.
+    /// Derives the cluster ID from the IDs of the initial members, as etcd does.
     pub fn derived(members: &[MemberId]) -> ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort_unstable();
@@ -74,17 +74,17 @@ fn head_of_sha1(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(*head)
 }
 
-/// Names one proposal for ever: the member that was asked, its boot, a count.
+/// A proposal's unique ID: the member that received the request, its boot number, and a counter.
 ///
-/// - Boots rise with every start of a member, so an entry that is replayed
-///   after a restart never answers a new caller.
+/// - The boot number rises with every start of a member, so an entry that is replayed after a
+///   restart never answers a new caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The member that was asked, and that answers.
+    /// The member that received the client's request, and that responds to it.
     pub member: MemberId,
-    /// Which run of that member.
+    /// The member's boot number, which rises with every start.
     pub boot: u64,
-    /// Counts from 1 within the boot.
+    /// The sequence number of the proposal, which starts at 1 in each boot.
     pub count: u64,
 }
 
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn ids_are_those_that_etcd_gives() {
-        // What a stock etcd without any flag calls itself and its cluster.
+        // The member ID and cluster ID of a stock etcd that runs without flags.
         let member = MemberId::derived(&["http://localhost:2380".into()], "etcd-cluster");
         assert_eq!(member.to_string(), "8e9e05c52164694d");
         assert_eq!(ClusterId::derived(&[member]).to_string(), "cdf818194e3a8c32");

@@ -1,7 +1,7 @@
 //! The types that all other crates share: generated messages, ids, URLs, error reports and units.
 //!
 //! `files` is a link to the folder `proto/`, so that the crate is complete when it is vendored.
-//! This crate is a part of `kat`, and promises nothing by itself.
+//! This crate is internal to `kat`, and has no stable interface.
 
 pub mod endpoint;
 mod generated;

@@ -19,22 +19,22 @@ pub const REPAIR: &str = "\
     and add it again with a new directory; if no member has the data, restore a snapshot. \
     `kat-agent snapshot save FILE --data-dir DIR` saves the intact keys, and lists the others";
 
-/// One failure, as it is printed.
+/// An error report for the operator: what happened, why, how to fix it, and the codes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// What happened.
+    /// A description of what failed.
     pub what: String,
-    /// Why.
+    /// The cause of the failure, if known.
     pub why: Option<String>,
-    /// What to do.
+    /// Advice on how the operator can fix the failure.
     pub fix: String,
-    /// The stable code.
+    /// The stable error code, such as `KAT-E0301`.
     pub code: Cow<'static, str>,
     /// The exit code of the process.
     pub exit: u8,
 }
 
-/// The kinds of failure: code and exit code.
+/// A kind of failure: its stable error code and the exit code of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind(&'static str, u8);
 
@@ -157,7 +157,7 @@ impl Kind {
         self.1
     }
 
-    /// Makes a failure of this kind.
+    /// Creates a report of this kind, from what failed and how to fix it.
     pub fn report(self, what: impl Into<String>, fix: impl Into<String>) -> Report {
         let Kind(code, exit) = self;
         Report { what: what.into(), why: None, fix: fix.into(), code: code.into(), exit }
@@ -165,17 +165,17 @@ impl Kind {
 }
 
 impl Report {
-    /// Makes a failure of the command line itself.
+    /// Creates a report for an invalid command line.
     pub fn usage(what: impl Into<String>, fix: impl Into<String>) -> Report {
         Kind::USAGE.report(what, fix)
     }
 
-    /// Makes a failure of the system, after which a supervisor may try again.
+    /// Creates a report for an I/O or operating system error, after which a supervisor may retry.
     pub fn system(what: impl Into<String>, fix: impl Into<String>) -> Report {
         Kind::IO.report(what, fix)
     }
 
-    /// Reads a failure that another process has written as JSON.
+    /// Parses a report that another process has written as JSON; `None` if it is malformed.
     #[doc(hidden)]
     pub fn from_json(json: &Value) -> Option<Report> {
         let error = &json["error"];
@@ -189,30 +189,30 @@ impl Report {
         })
     }
 
-    /// Tells whether the failure is of this kind.
+    /// Whether the report has the error code of `kind`.
     #[doc(hidden)]
     pub fn is(&self, kind: Kind) -> bool {
         self.code == kind.0
     }
 
-    /// Tells whether data on disk is missing or corrupt.
+    /// Whether the report is about missing or corrupt data on disk.
     #[doc(hidden)]
     pub fn is_damage(&self) -> bool {
         self.code == Kind::DAMAGED.0
     }
 
-    /// Tells whether a newer version of kat has written the data.
+    /// Whether the report is about data that a newer version of kat wrote.
     pub fn is_newer(&self) -> bool {
         self.code == Kind::NEWER.0
     }
 
-    /// Refuses a dangerous operation, because the operator has not confirmed it with
-    /// the name of the cluster.
+    /// Creates the report for a dangerous operation that the operator has not confirmed with the
+    /// cluster's name.
     pub fn unconfirmed(what: impl Into<String>, cluster: &str) -> Report {
         Kind::UNCONFIRMED.report(what, format!("confirm with   --confirm {cluster}"))
     }
 
-    /// Adds the reason.
+    /// Sets the cause of the failure, which is printed as `why`.
     #[must_use]
     #[doc(hidden)]
     pub fn because(self, why: impl fmt::Display) -> Report {
@@ -239,7 +239,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Writes a path for a shell command that a fix recommends.
+/// Quotes a path for the shell if necessary, for use in a command that a report recommends.
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+:@%=,".contains(c);
@@ -249,14 +249,14 @@ pub fn quoted(path: &Path) -> String {
     }
 }
 
-/// Reports data on disk that is missing or corrupt.
+/// Creates the report for missing or corrupt data on disk.
 pub fn damaged(why: impl fmt::Display) -> Report {
-    // A copy of the files is of no use: the other members refuse a member with old data.
+    // The advice is not to copy the files back: the other members reject a member with old data.
     let fix = format!("nothing was changed; {REPAIR}");
     Kind::DAMAGED.report("the store on disk is damaged", fix).because(why)
 }
 
-/// Reports a store or a snapshot of a version of kat that is newer than this one.
+/// Creates the report for a store or snapshot that a newer version of kat wrote.
 pub fn newer(what: impl fmt::Display, version: &str) -> Report {
     let own = env!("CARGO_PKG_VERSION");
     let why = format!("this is kat {own}, which cannot read all of it; nothing was changed");

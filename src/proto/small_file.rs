@@ -11,10 +11,10 @@ use std::path::Path;
 
 use crate::units::size;
 
-/// The limit for a file with one secret: a token or a password.
+/// The size limit of a file with one secret: a token or a password.
 pub const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// The limit for a configuration file, a key, or a record in the data directory.
+/// The size limit of a configuration file, a key file, or a state file in the data directory.
 pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads the bytes of a file. A file over the limit is an error of the kind `FileTooLarge`.
@@ -46,7 +46,7 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err(invalid("the file is UTF-32 text: save it as UTF-8"));
         }
-        // Without a mark, the zero halves of the first two characters show UTF-16.
+        // Without a byte order mark, zero bytes in the first two characters indicate UTF-16.
         [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,

@@ -1,4 +1,4 @@
-//! Reads durations, and writes durations and sizes for people, with one or two units.
+//! Parses durations, and formats durations and sizes for display, with one or two units.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// A century. Longer durations are reduced to it, so that no deadline overflows the clock.
+/// The longest duration, a century. Longer ones are clamped, so that no deadline overflows.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY);
 
 /// Parses the duration of any flag: `0`, or a sum of numbers with units, such as `1.5s`, `1h30m` or
@@ -35,7 +35,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     }
 }
 
-/// A duration: `12s`, `4m`, `9h` or `3d 4h`.
+/// Formats a duration for display: `12s`, `4m`, `9h` or `3d 4h`.
 pub fn duration(seconds: u64) -> String {
     match seconds {
         0..MINUTE => format!("{seconds}s"),
@@ -46,8 +46,8 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
-/// A number of bytes in binary units, rounded down: `90B`, `20KiB` or `1.2GiB`. It is one word, in
-/// the form that settings take. `bytes` in the page's `elements.js` writes the same.
+/// Formats a byte count in binary units, rounded down: `90B`, `20KiB` or `1.2GiB`. The result is
+/// one word, in the form that settings accept. `bytes` in the dashboard's `elements.js` matches it.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let power = bytes.max(1).ilog(1024);

@@ -1,9 +1,10 @@
 //! Reads a varint as etcd and RocksDB do. Unlike prost, they drop the bits that exceed 64.
 
-/// The length of the longest varint.
+/// The maximum length of a varint, in bytes.
 pub const BYTES_MAX: usize = 10;
 
-/// Takes a varint from the start of `bytes`, unless it is truncated or too long.
+/// Decodes a varint from the start of `bytes` and advances the slice; `None` if the varint is
+/// truncated or too long.
 #[inline]
 pub fn take(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
