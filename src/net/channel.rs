@@ -16,11 +16,11 @@ use crate::http2;
 use crate::io::AnyIo;
 use crate::tls::{ClientTls, await_acceptance, name_refusal};
 
-/// The time for a connection with its handshake.
+/// The timeout for opening a connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After a longer TLS handshake, a call has no time for the round trip that detects a refused
-/// certificate. A refusal then shows as a broken connection.
+/// If connecting took longer than this, the extra round trip that detects a rejected client
+/// certificate is skipped for lack of time. A rejection then appears as a broken connection.
 const SLOW_HANDSHAKE: Duration = Duration::from_millis(1500);
 
 /// Makes a channel to an endpoint, which connects with its first call. An endpoint with
@@ -32,12 +32,13 @@ pub fn connect_to(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, ht
     Ok(Dialer::new(endpoint, tls)?.plain())
 }
 
-/// Makes a channel as [`connect_to`] does, whose watches fail if the server stops answering.
+/// Makes a channel as [`connect_to`] does, with HTTP/2 pings, so that watches fail if the server
+/// stops responding.
 pub fn with_pings(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
     Ok(Dialer::new(endpoint, tls)?.monitored())
 }
 
-/// Makes channels to one endpoint, each with a connection of its own.
+/// Creates gRPC channels to one endpoint, each with its own connection.
 #[derive(Clone)]
 pub struct Dialer(Destination);
 
@@ -55,7 +56,7 @@ impl From<Channel> for Dialer {
 }
 
 impl Dialer {
-    /// Takes the arguments of [`connect_to`].
+    /// Creates a dialer for an endpoint. The arguments are as for [`connect_to`].
     pub fn new(endpoint: &str, tls: Option<&ClientTls>) -> Result<Dialer, http::Error> {
         let connector = Box::new(Connector { tls: tls.map(ClientTls::for_grpc), local: None });
         Ok(Dialer(Destination::Url(page(&with_scheme(endpoint), "/")?, connector)))
@@ -85,8 +86,8 @@ impl Dialer {
 /// A function that opens a connection.
 pub type Connect = Box<dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn AnyIo>>> + Send>;
 
-/// Makes a channel that connects with its first call. All channels come from here, so that the
-/// HTTP/2 client is compiled only once.
+/// Makes a channel that connects on its first call. All channels are created by this function, so
+/// that the HTTP/2 client is compiled only once.
 #[inline(never)]
 pub fn lazy_channel(builder: &Endpoint, connect: Connect) -> Channel {
     builder.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
@@ -110,8 +111,8 @@ async fn connect(
                 Ok(io) if is_secure && began.elapsed() < slow_after => await_acceptance(io).await,
                 io => io,
             };
-        // tonic polls this future only while a call waits. Long after the limit, the result is that
-        // of a call that was dropped, and the current call needs a new one.
+        // tonic polls this future only while a call waits. A result that arrives long after the
+        // timeout belongs to a dropped call, so the current call needs a new attempt.
         if began.elapsed() < limit.saturating_add(Duration::from_secs(1)) {
             return io;
         }
@@ -119,14 +120,14 @@ async fn connect(
 }
 
 impl ClientTls {
-    /// Calls [`with_pings`].
+    /// Makes a channel with these TLS settings; see [`with_pings`].
     #[doc(hidden)]
     pub fn channel_with_pings(&self, endpoint: &str) -> Result<Channel, http::Error> {
         with_pings(endpoint, Some(self))
     }
 }
 
-/// The URL of an endpoint, which may be no more than a host and a port.
+/// Returns the endpoint as a URL: a bare `host:port` gets the scheme `http://`.
 pub fn with_scheme(endpoint: &str) -> String {
     match endpoint.contains("://") {
         true => endpoint.to_owned(),

@@ -23,21 +23,21 @@ use kat_proto::endpoint::{Endpoint, Socket};
 /// How long the TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a member may leave what was sent without an acknowledgement. It may be a
-/// snapshot, for whose disk the other member waits.
+/// The TCP user timeout: how long sent data may stay unacknowledged. It is long because a member
+/// that receives a snapshot may be waiting for its disk.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
-/// When the kernel begins to ask a silent member for a sign of life, and how often. A member
-/// that installs a snapshot says nothing until it is done.
+/// The idle time before the first TCP keep-alive probe, and the interval between probes. A member
+/// that installs a snapshot sends nothing until it is done.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
-/// Opens connections.
+/// Opens connections to peer URLs, over TCP or a Unix socket, with or without TLS.
 #[derive(Clone)]
 pub struct Connector {
-    /// For `https` and `unixs`; without it, they do not work.
+    /// The TLS settings, which `https` and `unixs` URLs require.
     pub tls: Option<ClientTls>,
-    /// The address that connections come from; without it, the system chooses one.
+    /// The source address of outgoing connections; with `None`, the system chooses it.
     pub local: Option<IpAddr>,
 }
 
@@ -50,7 +50,7 @@ type Link = TokioIo<Box<dyn AnyIo>>;
 /// The URL is malformed.
 pub fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
     let uri = match Endpoint::parse(peer_url) {
-        // The path of a socket can hold what the name of a host cannot.
+        // A socket path can contain characters that a host name cannot, so it is hex-encoded.
         Ok(Endpoint { is_secure, socket: Socket::Unix(socket) }) => {
             let socket = hex::encode(socket.as_os_str().as_encoded_bytes());
             format!("{}://{socket}{path}", if is_secure { "unixs" } else { "unix" })
@@ -67,7 +67,7 @@ pub fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
     Some((host, uri.port_u16()?))
 }
 
-/// The path of a socket from the URL of a request.
+/// Decodes the Unix socket path that is hex-encoded in the host of a request URI.
 fn socket_path(host: &str) -> Option<String> {
     String::from_utf8(hex::decode(host).ok()?).ok()
 }
@@ -89,7 +89,7 @@ impl Connector {
                 let (host, port) = host_and_port(&uri).ok_or_else(no_port)?;
                 let stream = dial(&host, port, self.local).await?;
                 watch(&stream);
-                // A certificate has an address without its interface.
+                // Certificates list an IPv6 address without its interface.
                 let name = host.split('%').next().filter(|name| !name.is_empty());
                 (Box::new(stream), name.unwrap_or("localhost").to_owned())
             }
@@ -111,7 +111,8 @@ impl Connector {
     }
 }
 
-/// Lets the kernel end a connection whose other end is gone. Some sandboxes lack these options.
+/// Enables TCP keep-alive, a TCP user timeout and `TCP_NODELAY`, so that the kernel closes the
+/// connection if the other side is gone. Errors are ignored: some sandboxes lack these options.
 pub fn watch(stream: &TcpStream) {
     stream.set_nodelay(true).ok();
     let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);

@@ -18,10 +18,10 @@ use crate::resolver;
 /// How long one address may take to accept a connection. The lookup of the name does not count.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an attempt runs alone before the next address is tried too.
+/// The delay before the next address is tried in parallel with the running attempts.
 const NEXT_AFTER: Duration = Duration::from_millis(300);
 
-/// The most addresses of a name that are tried.
+/// The maximum number of addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 16;
 
 /// Connects to a host, from the local address if there is one. An error names the host, and says
@@ -37,7 +37,8 @@ pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<Tc
     })
 }
 
-/// Orders addresses so that the IP versions alternate. A local address allows only its version.
+/// Orders addresses so that IPv4 and IPv6 alternate. With a local address, only the addresses of
+/// its IP version are kept.
 fn in_order(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> Vec<SocketAddr> {
     let first = local.or(addresses.first().map(SocketAddr::ip));
     let (preferred, mut others): (Vec<_>, Vec<_>) = addresses
@@ -85,8 +86,8 @@ async fn connect(address: SocketAddr, local: Option<IpAddr>) -> io::Result<TcpSt
     Ok(stream)
 }
 
-/// Combines the failures of all addresses. Callers take `ConnectionRefused` as proof that the
-/// process is gone, so that is not the kind if another address stayed silent.
+/// Combines the failures of all addresses into one error. Callers treat `ConnectionRefused` as
+/// proof that the process is gone, so the kind is `TimedOut` if any address timed out.
 fn summary(failures: &[(SocketAddr, io::Error)]) -> io::Error {
     let Some((_, first)) = failures.first() else {
         return io::Error::new(ErrorKind::AddrNotAvailable, "no suitable address found");

@@ -1,4 +1,4 @@
-//! Asks the name servers of `/etc/resolv.conf` for records that the C library cannot look up.
+//! Queries the name servers of `/etc/resolv.conf` for records that the C library cannot look up.
 //!
 //! As in Go's resolver, the servers are asked one after the other. The next one is asked if a
 //! server does not respond, reports an error or only refers to other servers. "No such name" is
@@ -20,10 +20,10 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 const LABEL_BYTES_MAX: u8 = 63;
 const HEADER_BYTES: usize = 12;
 
-/// The most labels and pointers in a name; this ends a loop of pointers.
+/// The maximum number of labels and compression pointers in a name, which stops pointer loops.
 const STEPS_MAX: usize = 256;
 
-/// Flags in the third byte of the header, and the flag and the code in the fourth.
+/// The flags in the third byte of the DNS header, and the flag and response code in the fourth.
 const IS_RESPONSE: u8 = 0x80;
 const IS_AUTHORITATIVE: u8 = 0x04;
 const IS_TRUNCATED: u8 = 0x02;
@@ -31,7 +31,7 @@ const CAN_RECURSE: u8 = 0x80;
 const CODE: u8 = 0x0f;
 const NO_SUCH_NAME: u8 = 3;
 
-/// The record that allows datagrams of 1232 bytes (RFC 6891).
+/// The EDNS OPT record that allows UDP responses of up to 1232 bytes (RFC 6891).
 const EXTENSION: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
 /// The settings of `resolv.conf`.
@@ -39,16 +39,16 @@ const EXTENSION: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 pub struct NameServers {
     servers: Vec<SocketAddr>,
     search: Vec<String>,
-    /// A name with fewer dots is first tried in the domains of `search`.
+    /// The `ndots` option: a name with fewer dots is first tried in the search domains.
     dots_min: usize,
-    /// The time for one server.
+    /// The timeout for a query to one name server.
     timeout: Duration,
     attempts: usize,
     uses_tcp: bool,
 }
 
 impl NameServers {
-    /// Reads the settings of this machine. Without any, the name server is on this machine.
+    /// Reads `/etc/resolv.conf`. If it lists no name server, localhost is used.
     pub fn of_system() -> NameServers {
         let text = small_file::read("/etc/resolv.conf", small_file::CONFIG_BYTES_MAX);
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -95,12 +95,12 @@ impl NameServers {
         }
     }
 
-    /// Gives each server at most this time.
+    /// Caps the timeout per name server at `limit`.
     pub(crate) fn within(self, limit: Duration) -> NameServers {
         NameServers { timeout: self.timeout.min(limit), ..self }
     }
 
-    /// Returns the full names that a name may stand for, in the order in which they are tried.
+    /// Expands a name with the search domains, and returns the candidates in the order to try them.
     pub fn full_names(&self, name: &str) -> Vec<String> {
         if let Some(full) = name.strip_suffix('.') {
             return vec![full.to_owned()];
@@ -113,7 +113,8 @@ impl NameServers {
         names
     }
 
-    /// Asks for the records of a type. `decode` returns `None` for a malformed response.
+    /// Queries the name servers in turn for the records of type `kind`. `decode` returns `None` for
+    /// a malformed response.
     pub async fn ask<T>(
         &self,
         full_name: &str,
@@ -141,7 +142,7 @@ impl NameServers {
         Err(io::Error::other(failures.join(", ")))
     }
 
-    /// Asks one server over UDP, and again over TCP if the response is truncated.
+    /// Queries one server over UDP, and again over TCP if the response is truncated.
     async fn exchange(&self, server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|why| io::Error::other(why.to_string()))?;
@@ -196,7 +197,7 @@ async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Whether a message is the response to a query: it has its id and its question.
+/// Whether `response` answers `query`: it must have the query's ID and question.
 fn responds_to(response: &[u8], query: &[u8]) -> bool {
     let question = HEADER_BYTES..query.len() - EXTENSION.len();
     response.get(question.clone()).is_some_and(|found| found.eq_ignore_ascii_case(&query[question]))
@@ -205,7 +206,7 @@ fn responds_to(response: &[u8], query: &[u8]) -> bool {
         && response[4..6] == query[4..6]
 }
 
-/// Refuses a response that says nothing about the name.
+/// Fails for a response that says nothing about the name: an error code or a lame referral.
 fn check(response: &[u8]) -> io::Result<()> {
     let knows = response[2] & IS_AUTHORITATIVE != 0 || response[3] & CAN_RECURSE != 0;
     match response[3] & CODE {
@@ -217,8 +218,8 @@ fn check(response: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Decodes the answers of a type whose data is `N` bytes and a name without its final dot; `None`
-/// if the response is malformed.
+/// Decodes the answer records of type `kind`, whose data is `N` bytes followed by a name. Names are
+/// returned without the final dot. `None` if the response is malformed.
 pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N], String)>> {
     let mut records = Vec::new();
     // The name of the question is followed by its type and class.
@@ -320,7 +321,7 @@ mod tests {
         address
     }
 
-    /// Returns the mark of the response that counts. The mark 0 stands for a malformed one.
+    /// Returns the mark of the accepted response. A response with the mark 0 counts as malformed.
     async fn ask(servers: Vec<SocketAddr>) -> io::Result<u8> {
         let settings = NameServers { servers, ..NameServers::parse("options timeout:2", "") };
         settings.ask("a.test", 33, |response| response.last().copied().filter(|it| *it != 0)).await

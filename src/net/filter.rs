@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The hooks of a connection. By default they change nothing.
+/// Hooks into the reads and writes of a connection. The default methods change nothing.
 pub trait Filter {
     /// Reads from the connection, as [`AsyncRead::poll_read`] does.
     fn poll_read<I: AsyncRead + Unpin>(
@@ -19,12 +19,12 @@ pub trait Filter {
         Pin::new(io).poll_read(cx, buffer)
     }
 
-    /// Runs before every operation, and fails it with its error.
+    /// Runs before every operation on the connection. An error fails that operation.
     fn check(&self, _cx: &Context<'_>) -> io::Result<()> {
         Ok(())
     }
 
-    /// Returns how many of the next bytes were sent before, and are left out of a plain write.
+    /// Returns how many leading bytes of a non-vectored write to skip, as they were already sent.
     fn skip_sent(&mut self, _length: usize) -> usize {
         0
     }
@@ -32,23 +32,23 @@ pub trait Filter {
     /// Runs after every attempt to write.
     fn on_write(&mut self, _is_ready: bool) {}
 
-    /// Sees the bytes that a write has accepted.
+    /// Runs after a successful write, with the bytes that were written.
     fn on_sent(&mut self, _bytes: &[u8]) {}
 
     /// Runs after a successful flush.
     fn on_flushed(&mut self, _cx: &Context<'_>) {}
 
-    /// Whether the connection may report that it has vectored writes.
+    /// Whether the connection may report that it supports vectored writes.
     fn allows_vectored(&self) -> bool {
         true
     }
 }
 
-/// A connection with its filter.
+/// A connection whose reads and writes pass through a filter.
 pub struct Filtered<I, F> {
-    /// The connection.
+    /// The underlying connection.
     pub io: I,
-    /// The hooks.
+    /// The hooks that run on the connection's reads and writes.
     pub filter: F,
 }
 

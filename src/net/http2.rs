@@ -17,44 +17,45 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
 use tonic::transport::Endpoint;
 
-/// The limit of stream errors on a connection that carries calls: none. h2 counts over the whole
-/// life of a connection, which may be a year, and also counts the frames that were in flight when
-/// a call was cancelled. RFC 9113 §5.1 allows those.
+/// The limit of stream errors on a gRPC connection: none. h2 counts errors over the whole life of a
+/// connection, which may be a year, and also counts the frames that were in flight when a call was
+/// cancelled. RFC 9113 §5.1 allows such frames.
 const CALL_ERRORS_MAX: Option<usize> = None;
 
-/// The same limit on other connections, whose clients cause no such errors. It is hyper's guard
-/// against RUSTSEC-2024-0003.
+/// The limit of stream errors on a plain HTTP connection, whose clients normally cause none. It is
+/// hyper's guard against RUSTSEC-2024-0003.
 const PAGE_ERRORS_MAX: Option<usize> = Some(1024);
 
-/// Streams that a client has opened and cancelled before the server looked at them. A client
-/// with more is disconnected. Ordinary clients cancel many more than h2's default of 20 at once.
+/// The maximum number of streams that a client may open and cancel before the server accepts them;
+/// beyond it, the client is disconnected. Ordinary clients far exceed h2's default of 20.
 const CANCELLED_MAX: usize = 4096;
 
-/// The headers of one request. It bounds the memory of a client that has not logged in.
+/// The size limit of one request's headers. It bounds the memory of an unauthenticated client.
 const HEADERS_BYTES_MAX: u32 = 64 << 10;
 
-/// Unread request bytes of all streams of a connection; then the client waits.
+/// The server's flow-control window per connection: the unread request bytes of all its streams.
 const SERVER_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Unread response bytes of all streams of a connection, the most that HTTP/2 allows: an unread
-/// stream must not block the others. Each stream has a window of its own, which limits the memory.
+/// The client's flow-control window per connection. It is HTTP/2's maximum, so that an unread
+/// stream cannot block other streams. The per-stream windows limit the memory.
 const CLIENT_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Unread bytes of one response in the proxy, which holds them for every slow client.
+/// The proxy's flow-control window per response stream. The proxy buffers up to this many bytes for
+/// each slow client.
 const PROXY_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The silence before a client's ping, on a connection with open calls. etcd refuses more than one
-/// ping in 5 s.
+/// The idle time after which a client pings on a connection with open calls. etcd rejects more than
+/// one ping in 5 s.
 const PING_EVERY: Duration = Duration::from_secs(6);
 
-/// The same for the proxy, which also probes its members with calls.
+/// The idle time after which the gRPC proxy pings a member. The proxy also probes with calls.
 const PROXY_PING_EVERY: Duration = Duration::from_secs(10);
 
-/// The time for the answer to a client's ping; then the connection is closed. It is the client's
-/// default request timeout, so that a connection that serves calls stays open.
+/// How long a client waits for a ping's acknowledgement before it closes the connection. It equals
+/// the client's default request timeout, so that a connection that serves calls stays open.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The URL for tonic, which refuses `https` if another crate has turned on its own TLS.
+/// A placeholder URL for tonic, which rejects `https` if another crate enables tonic's own TLS.
 const UNUSED_URL: &str = "http://unused";
 
 /// The kind of requests that a server expects.
@@ -68,22 +69,22 @@ pub enum Role {
 
 /// The settings of a server that depend on its listener, its flags or its memory limit.
 pub struct Server {
-    /// The kind of its requests.
+    /// The kind of requests that the server expects.
     pub role: Role,
-    /// Open streams of a connection; then the client waits.
+    /// The maximum number of concurrent streams per connection.
     pub streams_max: u32,
-    /// Unread request bytes of one stream; then the client waits.
+    /// The flow-control window per stream: the request bytes that may be unread.
     pub stream_window_bytes: u32,
-    /// Unsent response bytes of one stream, if hyper's 400 KiB would exceed the memory limit.
+    /// The send buffer size per stream. It is set if hyper's 400 KiB would exceed the memory limit.
     pub send_buffer_bytes: Option<usize>,
-    /// The silence before a ping, which finds dead clients; zero for no pings.
+    /// The idle time after which the server pings, to detect dead clients; zero disables pings.
     pub ping_every: Duration,
-    /// The time for the answer to a ping; then the connection is closed.
+    /// How long the server waits for a ping's acknowledgement before it closes the connection.
     pub ping_timeout: Duration,
 }
 
 impl Server {
-    /// Sets up HTTP/2 in a builder of connections.
+    /// Applies the HTTP/2 settings to a connection builder.
     pub fn configure<E>(&self, builder: &mut auto::Builder<E>) {
         let errors_max = if self.role == Role::Calls { CALL_ERRORS_MAX } else { PAGE_ERRORS_MAX };
         let mut http2 = builder.http2();

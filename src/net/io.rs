@@ -1,4 +1,4 @@
-//! [`AnyIo`]: a connection behind a pointer, whatever it runs over.
+//! [`AnyIo`]: the trait for boxing a connection of any transport.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 

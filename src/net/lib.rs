@@ -5,10 +5,10 @@
 //!                         └─ tls/ ── dns
 //! ```
 //!
-//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `dns.rs` asks name
-//! servers for SRV and PTR records. `io.rs` boxes a connection of any type, and `filter.rs` adds
-//! hooks to one. `http2.rs` has the HTTP/2 settings of all servers and clients. This crate is a
-//! part of `kat`, and promises nothing by itself.
+//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `dns.rs` queries
+//! name servers for SRV and PTR records. `io.rs` boxes a connection of any type, and `filter.rs`
+//! adds hooks to a connection. `http2.rs` has the HTTP/2 settings of all servers and clients. This
+//! crate is internal to `kat`, and has no stable interface.
 
 pub mod channel;
 pub mod connector;

@@ -1,8 +1,8 @@
 //! Resolves host names, so that a slow name server delays connections but does not prevent them.
 //!
-//! Every connection asks the system again, so members follow a name that changes. Callers that
-//! want the same name share one lookup, which continues after they have given up. While a lookup
-//! is slow, callers use the result of the previous one.
+//! Every connection resolves the name again, so members follow changes in DNS. Concurrent callers
+//! for one name share a lookup, which continues after they time out. While a lookup is slow,
+//! callers use the result of the previous lookup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,30 +19,30 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a caller waits for a lookup if there is a previous result.
 const SLOW_AFTER: Duration = Duration::from_millis(300);
 
-/// How long the result of a lookup may stand in for a slow one.
+/// How long a cached result may be used in place of a slow lookup.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The most names that are remembered; unknown senders can name any. Further names are looked up
-/// without sharing.
+/// The maximum number of cached names, since unknown senders can cause lookups of any name. Lookups
+/// of further names are neither shared nor cached.
 const NAMES_MAX: usize = 256;
 
 /// The resolver of this process.
 pub static SYSTEM: Resolver = Resolver::new(ask_system);
 
-/// The addresses of a name, or why there are none. They have the port 0, and are no `IpAddr`
-/// because a link-local address needs its interface.
+/// The addresses of a name, or the lookup's error. They are `SocketAddr`s with port 0, because an
+/// `IpAddr` cannot hold the interface of a link-local address.
 type Found = Result<Vec<SocketAddr>, String>;
 
-/// Shares and remembers lookups.
+/// A host name resolver that shares concurrent lookups and caches their results.
 pub struct Resolver {
     lookup: fn(&str) -> Found,
     names: Mutex<BTreeMap<String, Name>>,
 }
 
 struct Name {
-    /// The newest lookup. It runs as long as its sender exists.
+    /// The result channel of the newest lookup. The lookup runs as long as the sender exists.
     newest: watch::Receiver<Option<Found>>,
-    /// The result of the last lookup that ended, if it succeeded.
+    /// The time and result of the last finished lookup, if it succeeded.
     previous: Option<(Instant, Vec<SocketAddr>)>,
 }
 

@@ -24,13 +24,13 @@ use super::verifier::Verifier;
 use super::words::words;
 use super::{caller, crl};
 
-/// The first byte of a connection that speaks TLS.
+/// The first byte of a TLS connection: the record type of a handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// The name of HTTP/2 in the handshake. HTTP/1.1 needs no negotiation.
+/// The ALPN protocol name of HTTP/2. HTTP/1.1 needs no negotiation.
 const H2: &[u8] = b"h2";
 
-/// The alert for an error of the server: fatal, internal error.
+/// The TLS record with the fatal alert `internal_error`.
 const INTERNAL_ERROR: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 80];
 
 /// The TLS settings of listeners; cheap to clone.
@@ -43,14 +43,15 @@ struct Inside {
     pair: Arc<Pair>,
     revocations: OnceLock<(Revocations, OnRevoked)>,
     provider: CryptoProvider,
-    /// The CAs of clients, if clients need a certificate.
+    /// The CAs that client certificates are verified against; `None` if clients need none.
     trust: Option<Trust>,
 }
 
 /// A connection after its handshake.
 pub struct Handshake<I> {
     pub stream: TlsStream<I>,
-    /// The user that the client's certificate names, if certificates stand for users.
+    /// The common name of the client's certificate, which is its user with `client_cert_auth`.
+    /// `None` without that option.
     pub common_name: Option<Arc<str>>,
 }
 
@@ -66,7 +67,7 @@ pub fn is_handshake(first: u8) -> bool {
     first == HANDSHAKE
 }
 
-/// A rejected connection, for the log.
+/// The details of a rejected connection, for the log.
 #[derive(Default)]
 struct Rejection {
     server_name: String,
@@ -77,7 +78,7 @@ struct Rejection {
 }
 
 impl Tls {
-    /// Reads certificates, key and authorities.
+    /// Reads the certificates, the key and the trusted CAs.
     ///
     /// # Errors
     /// A file is missing or malformed.
@@ -93,8 +94,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Makes the settings of one handshake. They share no session with any other handshake, so
-    /// every connection is checked against the current CAs and revocation list.
+    /// Builds the rustls configuration for one handshake. Sessions are never resumed, so every
+    /// connection is checked against the current CAs and revocation list.
     fn config(
         &self,
         verifier: Option<Arc<Verifier>>,
@@ -120,8 +121,8 @@ impl Tls {
         Ok(config)
     }
 
-    /// The client's first choice among the supported key exchanges. rustls would prefer P-384, for
-    /// which Go sends no key share: that costs a round trip, and more CPU.
+    /// Returns the client's first choice among the supported key exchange groups. rustls would
+    /// prefer P-384, for which Go sends no key share: that costs a round trip, and more CPU.
     ///
     /// The result also has the first choice for TLS 1.2, which has no post-quantum key exchange.
     fn groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
@@ -133,7 +134,7 @@ impl Tls {
         [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2].into_iter().filter_map(first).collect()
     }
 
-    /// Tells whether every client needs a certificate.
+    /// Whether every client must present a certificate.
     #[doc(hidden)]
     pub fn needs_certificate(&self) -> bool {
         self.0.trust.is_some()
@@ -145,7 +146,7 @@ impl Tls {
         CertificateFacts::of_pem(&TlsFile::at(&self.0.options.cert_file).read().ok()?).ok()
     }
 
-    /// Applies revocations to all listeners with these settings. Only the first call counts.
+    /// Enforces `revocations` on all listeners that share this `Tls`. Later calls have no effect.
     #[doc(hidden)]
     pub fn enforce(&self, revocations: &Revocations, on_revoked: OnRevoked) {
         self.0.revocations.get_or_init(|| (revocations.clone(), on_revoked));
@@ -161,7 +162,7 @@ impl Tls {
         }
     }
 
-    /// Makes the handshake of a connection. If it fails, the reason is logged.
+    /// Performs the TLS handshake of a connection. On failure, logs the reason and returns `None`.
     #[doc(hidden)]
     pub async fn accept<I>(
         &self,
@@ -235,8 +236,7 @@ impl Tls {
         Ok(Handshake { common_name: common_name.map(Arc::from), stream })
     }
 
-    /// Makes the checks of etcd that follow the handshake: revocation, and the client's
-    /// address.
+    /// Runs etcd's post-handshake checks: the revocation list, and the client's address.
     async fn check(
         &self,
         presented: &[CertificateDer<'_>],

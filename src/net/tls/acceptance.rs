@@ -1,7 +1,7 @@
 //! Finds out whether a gRPC server accepts the client certificate, before any request is sent.
 //!
-//! In TLS 1.3, the client's handshake ends before the server has seen that certificate. A refusal
-//! would arrive during the first call, as a broken connection.
+//! In TLS 1.3, the client's handshake ends before the server has seen the client certificate. A
+//! rejection would otherwise arrive during the first call, as a broken connection.
 
 use std::io;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use tokio::time::timeout;
 use crate::filter::{Filter, Filtered};
 use crate::io::AnyIo;
 
-/// The end of the text of an error that a refused certificate has caused.
+/// The suffix of every error message that is caused by a rejected client certificate.
 pub const CERTIFICATE_REFUSED: &str = "the server refuses the client certificate, or needs one";
 
-/// The first bytes of an HTTP/2 client (RFC 9113 §3.4). Some servers send nothing before them.
+/// The HTTP/2 client preface (RFC 9113 §3.4). Some servers send nothing until they receive it.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The wait for the server's first frame. After it, the connection is used anyway.
+/// How long to wait for the server's first frame. After the timeout, the connection is used anyway.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of bytes of the preface that hyper has yet to write.
+/// A filter that drops hyper's copy of the HTTP/2 preface, which was already sent. The field is the
+/// number of bytes left to drop.
 struct SentPreface(usize);
 
 impl Filter for SentPreface {
@@ -37,10 +38,11 @@ impl Filter for SentPreface {
     }
 }
 
-/// Waits for the first frame of the server, and returns a connection that hyper can use as new.
+/// Sends the HTTP/2 preface and waits for the server's first frame, which shows that the client
+/// certificate was accepted. hyper can use the returned connection as if it were new.
 pub(crate) async fn await_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn AnyIo>> {
     let mut io = BufReader::with_capacity(1, io);
-    // A refusal can break the write; only the read finds its alert.
+    // A rejection can make the write fail, but only the read returns the TLS alert.
     let sent = io.write_all(PREFACE).await.and(io.flush().await);
     match timeout(FIRST_FRAME_TIMEOUT, io.fill_buf()).await {
         Ok(Ok([_, ..])) | Err(_) => sent?,

@@ -1,4 +1,4 @@
-//! [`Trust`]: the CAs that a member trusts, which follow the changes of their file.
+//! [`Trust`]: the CAs that a member trusts, which are reloaded when their file changes.
 //!
 //! The file is read for each handshake, and parsed if its content has changed. While it is
 //! missing or holds no usable certificate, as during its replacement, the CAs stay as they were.
@@ -24,10 +24,10 @@ const SYSTEM_BUNDLES: &[&str] = &[
     "/etc/ssl/cert.pem",
 ];
 
-/// A source of CAs.
+/// The trusted CAs, from a file that is reloaded when it changes, from PEM text or from the system.
 #[derive(Debug)]
 pub(super) struct Trust {
-    /// `None` if the CAs never change.
+    /// The CA file to reload; `None` if the CAs never change.
     path: Option<PathBuf>,
     state: Mutex<State>,
 }
@@ -37,7 +37,7 @@ type Parser = fn(TlsFile<'_>, &[u8]) -> Result<Authorities, BadTls>;
 #[derive(Debug)]
 struct State {
     parse: Parser,
-    /// The result of the last read, so that each change is parsed and logged once.
+    /// The file content or error of the last read, so that each change is parsed and logged once.
     content: Result<Vec<u8>, BadTls>,
     authorities: Arc<Authorities>,
 }
@@ -56,7 +56,8 @@ impl Trust {
         Trust::read(ca_file, Authorities::parse)
     }
 
-    /// The same for servers that are no members: one usable certificate in the file is enough.
+    /// Reads a CA bundle, or the system's CAs, for servers outside the cluster. One usable
+    /// certificate in the file is enough.
     pub(super) fn of_bundle(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
         Trust::read(ca_file, |file, content| {
             let blocks = pem::blocks(content).into_iter();
@@ -130,7 +131,7 @@ impl State {
 }
 
 impl Authorities {
-    /// Keeps the certificates that can be parsed.
+    /// Builds the set from the certificates that can be parsed, and drops the rest.
     pub(super) fn of(mut certificates: Vec<CertificateDer<'static>>) -> Authorities {
         let mut subjects = Vec::new();
         certificates.retain(|der| {
@@ -156,12 +157,12 @@ impl Authorities {
         Ok(Authorities::of(blocks.into_iter().map(|block| block.der.into()).collect()))
     }
 
-    /// The subjects, by which a client can choose its certificate.
+    /// Returns the CAs' subjects, which the server sends so that a client can pick its certificate.
     pub(super) fn subjects(&self) -> &[DistinguishedName] {
         &self.subjects
     }
 
-    /// Whether this very certificate is trusted.
+    /// Whether the set contains exactly this DER certificate.
     pub(super) fn contains(&self, der: &[u8]) -> bool {
         self.certificates.iter().any(|known| known.as_ref() == der)
     }

@@ -12,8 +12,8 @@ use super::names::Names;
 use super::options::BadTls;
 use super::reverse;
 
-/// The most lookups that run at once for one connection; the others wait. They run together so
-/// that one slow name does not use up the time of the handshake.
+/// The maximum number of concurrent DNS lookups for one connection. Lookups run concurrently so
+/// that one slow name does not use up the handshake timeout.
 const LOOKUPS_MAX: usize = 4;
 
 /// Checks the names of a certificate against the peer's address.
@@ -60,8 +60,8 @@ async fn resolves_to(host: &str, address: IpAddr) -> Result<(), String> {
     Err(format!("{host} has another address"))
 }
 
-/// Whether a name of the certificate covers a name of the address. Here, as in etcd, a wildcard
-/// stands for any number of labels, and case matters.
+/// Whether `host`, from the certificate, matches `name`, from the reverse lookup. As in etcd, a
+/// wildcard matches any number of labels here, and case matters.
 fn covers(host: &str, name: &str) -> bool {
     match host.strip_prefix('*').filter(|suffix| suffix.starts_with('.')) {
         Some(suffix) => name.ends_with(suffix),

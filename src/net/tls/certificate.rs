@@ -21,7 +21,7 @@ use super::options::BadTls;
 use super::x509::Certificate;
 use super::{pem, private_key};
 
-/// A certificate and its key.
+/// A certificate and its private key, which are reloaded from their files when those change.
 #[derive(Debug)]
 pub(super) struct Pair {
     cert_file: PathBuf,
@@ -29,7 +29,7 @@ pub(super) struct Pair {
     parsed: Mutex<Option<Parsed>>,
 }
 
-/// The content of both files, and the parsed pair.
+/// The contents of the certificate file and the key file, and the pair parsed from them.
 struct Parsed {
     cert: Vec<u8>,
     key: Vec<u8>,
@@ -43,7 +43,7 @@ impl std::fmt::Debug for Parsed {
 }
 
 impl Pair {
-    /// Reads a pair for the first time.
+    /// Reads and validates the certificate file and the key file.
     pub(super) fn open(cert_file: &Path, key_file: &Path) -> Result<Pair, BadTls> {
         let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
         let pair = Pair { cert_file, key_file, parsed: Mutex::new(None) };
@@ -51,7 +51,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Reads the files again, and logs an error.
+    /// Rereads both files and returns the current pair. A failure is also logged.
     pub(super) fn renew(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         self.now().inspect_err(|error| {
             let (cert, key) = (self.cert_file.display(), self.key_file.display());

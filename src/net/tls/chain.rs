@@ -14,7 +14,7 @@ use super::signature::{PublicKey, Scheme};
 use super::x509::Certificate;
 use super::{constraints, policies};
 
-/// The most issuers that are tried for one certificate; then it is refused.
+/// The maximum number of candidate issuers tried for one certificate before it is rejected.
 const CANDIDATES_MAX: usize = 100;
 
 /// An error for which rustls sends the alert `bad_certificate`.
@@ -25,9 +25,9 @@ const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
 /// The role of a certificate's owner in a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Opens it.
+    /// The side that opens the connection.
     Client,
-    /// Accepts it.
+    /// The side that accepts the connection.
     Server,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// Refuses with the alert `bad_certificate`.
+    /// Creates a rejection with the TLS alert `bad_certificate`.
     pub(super) fn bad(text: impl Into<String>) -> Refusal {
         Refusal { alert: BAD_CERTIFICATE, text: text.into() }
     }
@@ -105,7 +105,7 @@ impl<'a> Search<'a> {
                 return Err(Refusal::bad("x509: the chain has too many possible issuers"));
             }
             let Err(why) = self.try_issuer(chain, issuer, is_root) else { return Ok(()) };
-            // An issuer that did sign the certificate explains more than one that did not.
+            // Prefer the error of an issuer that did sign the certificate: it explains more.
             if refusal.as_ref().is_none_or(|known| known.alert == CertificateError::UnknownIssuer) {
                 refusal = Some(why);
             }
@@ -141,7 +141,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Checks that an issuer may sign certificates, and has signed this one.
+/// Checks that `issuer` may sign certificates, and has signed `subject`.
 fn check_signature(
     subject: &Certificate<'_>,
     issuer: &Certificate<'_>,

@@ -21,23 +21,23 @@ use super::names::Allowed;
 use super::options::{BadTls, TlsOptions};
 use super::verifier::Verifier;
 
-/// How connections to other members are secured; cheap to clone.
+/// The TLS settings of outgoing connections, such as those to other members; cheap to clone.
 #[derive(Clone)]
 pub struct ClientTls {
-    /// The settings of all handshakes; each gets a verifier of its own.
+    /// The rustls configuration that all handshakes share. Each handshake gets its own verifier.
     config: Arc<ClientConfig>,
-    /// `None` trusts all servers.
+    /// The CAs that server certificates are verified against; `None` trusts all servers.
     trust: Option<Arc<Trust>>,
     allowed: Allowed,
-    /// A name that the certificate of every server must have, instead of that of its host.
+    /// The name to verify in every server's certificate, instead of the URL's host.
     name: Option<Arc<str>>,
 }
 
 impl ClientTls {
-    /// Reads the certificate for clients, or else that of the server, and the CAs.
+    /// Reads the CAs and the client certificate, which defaults to the server certificate.
     ///
     /// # Errors
-    /// A file is missing or makes no sense.
+    /// A file is missing or malformed.
     pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
         let trust = match options.trusts_all {
             true => None,
@@ -46,18 +46,18 @@ impl ClientTls {
         ClientTls::with_trust(options, trust)
     }
 
-    /// Shows no certificate, and accepts the servers of a CA, which is read as PEM. Without a
-    /// CA, it accepts any server.
+    /// Creates settings without a client certificate that trust the CA in `authority` (PEM).
+    /// Without a CA, any server is accepted.
     ///
     /// # Errors
-    /// There is no certificate in the text.
+    /// The PEM text contains no certificate.
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
         let trust = authority.map(Trust::of_pem).transpose()?;
         ClientTls::with_trust(&TlsOptions::default(), trust)
     }
 
-    /// Shows no certificate, and accepts the servers of a bundle of CAs, or else of the system's.
-    /// Certificates of the bundle that cannot be parsed are skipped.
+    /// Creates settings without a client certificate that trust a CA bundle, or else the system's
+    /// CAs. Certificates in the bundle that cannot be parsed are skipped.
     #[doc(hidden)]
     pub fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
         ClientTls::with_trust(&TlsOptions::default(), Some(Trust::of_bundle(ca_file)?))
@@ -85,14 +85,13 @@ impl ClientTls {
         Ok(ClientTls { config: Arc::new(config), trust: trust.map(Arc::new), allowed, name: None })
     }
 
-    /// The same for servers whose certificates all have this name, whatever their hosts are
-    /// called.
+    /// Returns settings that verify server certificates against `name` instead of the URL's host.
     #[must_use]
     pub fn for_name(self, name: &str) -> ClientTls {
         ClientTls { name: Some(name.into()), ..self }
     }
 
-    /// The same for gRPC: its servers may refuse a handshake that does not name HTTP/2.
+    /// Returns settings that offer HTTP/2 in ALPN, which gRPC servers may require.
     #[doc(hidden)]
     pub fn for_grpc(&self) -> ClientTls {
         let mut config = ClientConfig::clone(&self.config);
@@ -100,7 +99,7 @@ impl ClientTls {
         ClientTls { config: Arc::new(config), ..self.clone() }
     }
 
-    /// Secures a connection to a host.
+    /// Performs the client's TLS handshake over `io`, and verifies the server for `host`.
     #[doc(hidden)]
     pub async fn connect<I>(&self, io: I, host: &str) -> io::Result<TlsStream<I>>
     where
@@ -128,8 +127,7 @@ mod tests {
     use super::*;
     use crate::tls::{Authority, Tls, TlsVersion};
 
-    /// Whether a member with these options can connect to another one on this host, and is
-    /// accepted there.
+    /// Whether a handshake between `client` and a `server` at `host` succeeds on both sides.
     async fn connects(client: &TlsOptions, server: &TlsOptions, host: &str) -> bool {
         let (near, far) = tokio::io::duplex(64 << 10);
         let (client, server) = (ClientTls::new(client).unwrap(), Tls::new(server.clone()).unwrap());

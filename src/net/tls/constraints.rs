@@ -40,7 +40,8 @@ fn permits(constraints: &Constraints<'_>, name: &GeneralName<'_>) -> bool {
     (permitted.is_empty() || permitted.contains(&true)) && !excluded.contains(&true)
 }
 
-/// Whether a constraint covers a name with this domain; `None` if it is for another kind of name.
+/// Whether the constraint `base` covers `name`, whose domain part is `domain`; `None` if the
+/// constraint is for another kind of name.
 fn covers(
     base: Base<'_>,
     name: &GeneralName<'_>,
@@ -70,19 +71,19 @@ fn covers(
     })
 }
 
-/// Whether an address is one of IPv4 in the form of IPv6, which no network of IPv6 permits.
+/// Whether an address is an IPv4-mapped IPv6 address, which no IPv6 network constraint permits.
 fn is_mapped(address: &[u8]) -> bool {
     <[u8; 16]>::try_from(address).is_ok_and(|it| Ipv6Addr::from(it).to_ipv4_mapped().is_some())
 }
 
-/// Whether a domain is the base or below it. A base with a leading dot covers only those below.
+/// Whether `domain` is `base` or a subdomain. A base with a leading dot covers only subdomains.
 fn is_within(domain: &str, base: &str) -> bool {
     domain.strip_suffix(base).is_some_and(|rest| {
         rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')
     })
 }
 
-/// The host name of a URI. One with an address or without a host cannot be checked.
+/// Returns a URI's host name; `None` for an IP address or no host, which cannot be checked.
 fn host_of(uri: &str) -> Option<&str> {
     let host = uri_host(uri)?;
     let host = host.rsplit_once(':').map_or(host, |(host, _)| host);

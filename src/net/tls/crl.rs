@@ -13,10 +13,10 @@ use super::file::TlsFile;
 use super::options::BadTls;
 use super::{pem, structure};
 
-/// The size limit of a list: about half a million entries.
+/// The size limit of a revocation list: about half a million entries.
 const BYTES_MAX: u64 = 32 << 20;
 
-/// Refuses a client if one of its certificates is in the list.
+/// Fails if any of the client's certificates is in the revocation list in `file`.
 pub(super) fn check(file: TlsFile<'_>, shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
     check_in(file, &file.read_up_to(BYTES_MAX)?, shown)
 }
@@ -48,7 +48,7 @@ fn check_in(file: TlsFile<'_>, der: &[u8], shown: &[CertificateDer<'_>]) -> Resu
     Ok(())
 }
 
-/// A number without leading zeros.
+/// Strips the leading zero bytes of a big-endian number.
 fn without_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]

@@ -1,4 +1,4 @@
-//! [`Der`]: reads DER as strictly as Go does, where `x509-parser` also takes BER.
+//! [`Der`]: reads DER as strictly as Go does; `x509-parser` also accepts BER.
 
 pub(super) const BOOLEAN: u8 = 0x01;
 pub(super) const INTEGER: u8 = 0x02;
@@ -10,12 +10,12 @@ pub(super) const GENERALIZED_TIME: u8 = 0x18;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 
-/// The bytes that are left to read. Each method returns `None` if they are malformed.
+/// A DER reader, which holds the unread bytes. Its methods return `None` for malformed input.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Der<'a>(pub(super) &'a [u8]);
 
 impl<'a> Der<'a> {
-    /// Whether the next element has a tag.
+    /// Whether the next element has this tag.
     pub(super) fn has(self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
@@ -42,12 +42,12 @@ impl<'a> Der<'a> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, content)| content)
     }
 
-    /// The same for an element that may be absent; it then has no content.
+    /// Reads the content of an optional element with this tag; an absent element has empty content.
     pub(super) fn optional(&mut self, tag: u8) -> Option<Der<'a>> {
         if self.has(tag) { self.read(tag) } else { Some(Der::default()) }
     }
 
-    /// Calls `read` until nothing is left.
+    /// Calls `read` until the input is consumed, and collects the results.
     pub(super) fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         std::iter::from_fn(|| (!self.0.is_empty()).then(|| read(&mut self))).collect()
     }
@@ -85,7 +85,7 @@ impl<'a> Der<'a> {
         (*bytes.last()? < 0x80 && arcs(bytes).all(|arc| arc[0] != 0x80)).then_some(bytes)
     }
 
-    /// Reads the bytes of an OID whose arcs have 31 bits.
+    /// Reads the bytes of an OID whose arcs each fit in 31 bits.
     pub(super) fn oid(&mut self) -> Option<&'a [u8]> {
         let fits = |arc: &[u8]| arc.len() < 5 || arc.len() == 5 && arc[0] < 0x88;
         self.long_oid().filter(|bytes| arcs(bytes).all(fits))
@@ -98,7 +98,7 @@ impl<'a> Der<'a> {
         (u32::from(unused) <= zeros).then_some((unused, bytes))
     }
 
-    /// Checks that the next element is a time that exists.
+    /// Reads a `UTCTime` or `GeneralizedTime`, and checks that it is a valid date and time.
     pub(super) fn time(&mut self) -> Option<()> {
         let (tag, Der(text)) = self.any()?;
         let (digits, zone) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);

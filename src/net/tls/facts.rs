@@ -1,4 +1,4 @@
-//! [`CertificateFacts`]: what a certificate says, for programs that make and renew them.
+//! [`CertificateFacts`]: the names and dates of a certificate, for code that issues and renews it.
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
@@ -8,18 +8,18 @@ use super::options::BadTls;
 use super::pem::certificates;
 use super::signature::{PublicKey, Scheme};
 
-/// What a certificate says.
+/// A certificate with its subject names and validity period.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFacts {
     /// The certificate itself, as DER.
     pub der: Vec<u8>,
-    /// The common name of its owner.
+    /// The subject's common name.
     pub common_name: String,
-    /// The host names and addresses of its owner.
+    /// The DNS names and IP addresses among the subject alternative names.
     pub hosts: Vec<String>,
-    /// When it becomes valid, in seconds since 1970.
+    /// The start of the validity period, in seconds since 1970.
     pub not_before: i64,
-    /// When it expires, in seconds since 1970.
+    /// The end of the validity period, in seconds since 1970.
     pub not_after: i64,
 }
 
@@ -27,14 +27,14 @@ impl CertificateFacts {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// There is none.
+    /// The file contains no valid certificate.
     pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
         let none = || BadTls("there is no certificate in it".to_owned());
         let der = certificates(pem).next().ok_or_else(none)?;
         CertificateFacts::of_der(&der)
     }
 
-    /// Reads a certificate.
+    /// Parses a DER certificate.
     pub(super) fn of_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
         let (der, none) = (der.to_vec(), || BadTls("there is no certificate in it".to_owned()));
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
@@ -61,12 +61,12 @@ impl CertificateFacts {
         parsed.map(|(_, it)| it.public_key().subject_public_key.data.to_vec()).unwrap_or_default()
     }
 
-    /// Whether this certificate was signed by the owner of another one.
+    /// Whether `issuer` has issued and signed this certificate.
     pub fn is_signed_by(&self, issuer: &CertificateFacts) -> bool {
         let own = X509Certificate::from_der(&self.der);
         let issuer = X509Certificate::from_der(&issuer.der);
         let (Ok((_, own)), Ok((_, issuer))) = (own, issuer) else { return false };
-        // By the algorithms of the verifier: no certificate that it accepts hides its issuer.
+        // Use the chain verifier's algorithms, so every accepted certificate matches its issuer.
         let (Ok(Some(key)), Ok(scheme)) = (
             PublicKey::parse(issuer.public_key()),
             Scheme::of_certificate(&own.signature_algorithm),
@@ -78,7 +78,7 @@ impl CertificateFacts {
     }
 }
 
-/// Returns the `SubjectPublicKeyInfo` of a certificate, if this is one.
+/// Returns the `SubjectPublicKeyInfo` of a DER certificate; `None` if `der` is not a certificate.
 pub fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     let (rest, certificate) = X509Certificate::from_der(der).ok()?;
     rest.is_empty().then(|| certificate.public_key().raw.to_vec())

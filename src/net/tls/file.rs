@@ -1,4 +1,4 @@
-//! [`TlsFile`]: a file with certificates, a key or a revocation list, as errors name it.
+//! [`TlsFile`]: a certificate, key or revocation list file, with its flag for error messages.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -9,16 +9,16 @@ use kat_proto::small_file;
 /// The size limit of a PEM file. A system's bundle of CAs has less than 1 MiB.
 const PEM_BYTES_MAX: u64 = 4 << 20;
 
-/// A path, and the flag that gave it.
+/// The path of a TLS file, and the command-line flag that named it, for error messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TlsFile<'a> {
-    /// Empty if it is not known.
+    /// The flag that named the file; empty if unknown.
     pub(super) flag: &'a str,
     pub(super) path: &'a Path,
 }
 
 impl<'a> TlsFile<'a> {
-    /// Names a file by its path alone.
+    /// Creates a `TlsFile` whose flag is unknown.
     pub(super) fn at(path: &'a Path) -> TlsFile<'a> {
         TlsFile { flag: "", path }
     }
@@ -41,7 +41,7 @@ impl<'a> TlsFile<'a> {
         })
     }
 
-    /// Makes an error: etcd's text, then this file and what is in it.
+    /// Creates an error from etcd's message (`summary`), the file's name and its content.
     pub(super) fn error(self, summary: &str, content: &str) -> BadTls {
         BadTls(format!("{summary}: {self} {content}"))
     }

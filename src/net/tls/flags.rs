@@ -9,10 +9,10 @@ use super::file::TlsFile;
 use super::options::{BadTls, TlsOptions};
 use super::{certificate, crl};
 
-/// A file that cannot be used.
+/// A TLS file that cannot be used, and the reason.
 #[derive(Clone, Debug)]
 pub struct BadFile {
-    /// The flag and the path; two of each if a key does not match its certificate.
+    /// The file's flag and path, or those of both files if a key does not match its certificate.
     pub files: String,
     /// The cause, which begins with etcd's text.
     pub why: BadTls,

@@ -16,7 +16,7 @@ use super::structure;
 
 const NOW: i64 = 1_767_225_600;
 
-/// The algorithm Ed25519, whose signatures need no randomness.
+/// The DER algorithm identifier of Ed25519, whose signatures need no randomness.
 const ED25519: &[u8] = &[SEQUENCE, 5, OID, 3, 0x2b, 0x65, 0x70];
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
@@ -28,7 +28,8 @@ static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
 static ROOT: LazyLock<Authorities> =
     LazyLock::new(|| Authorities::of(vec![sign(&unsigned("root", "root", &[is_ca()]))]));
 
-/// Verifies any bytes as a chain. An accepted certificate must be one whose revocation works.
+/// Verifies arbitrary bytes as a chain. An accepted certificate must match its issuer in
+/// `is_signed_by`, which revocation relies on.
 pub fn run(input: &[u8]) {
     structure::revoked_serials(input);
     let mut rest = Der(input);
@@ -46,7 +47,7 @@ fn verify(leaf: &[u8], middle: &[u8]) -> Result<(), String> {
     verdict.map_err(|refusal| refusal.text)
 }
 
-/// Returns a plain chain, and one with every extension that is read.
+/// Returns the seed inputs: a plain chain, and a chain with every extension that kat reads.
 pub fn seeds() -> Vec<Vec<u8>> {
     let names = [
         der(0x82, &[b"a.test"]),
@@ -105,7 +106,7 @@ fn is_ca() -> Vec<u8> {
     extension(19, &list(&[1, 1, 0xff]))
 }
 
-/// An extension below 2.5.29 that is not critical.
+/// Encodes a non-critical extension with the OID `2.5.29.arc`.
 fn extension(arc: u8, value: &[u8]) -> Vec<u8> {
     der(SEQUENCE, &[&[OID, 3, 0x55, 0x1d, arc], &der(OCTET_STRING, &[value])])
 }

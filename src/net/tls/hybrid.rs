@@ -70,7 +70,7 @@ impl ActiveKeyExchange for Offer {
     }
 }
 
-/// Splits a key share into the array of ML-KEM, whose type has its length, and the X25519 point.
+/// Splits a key share into its fixed-length ML-KEM array `T` and the X25519 point.
 fn split<'a, T: TryFrom<&'a [u8]>>(share: &'a [u8]) -> Result<(T, &'a [u8]), PeerMisbehaved> {
     let (array, point) = share.split_at(share.len().saturating_sub(X25519_BYTES));
     Ok((array.try_into().or(Err(PeerMisbehaved::InvalidKeyShare))?, point))

@@ -12,18 +12,18 @@ use super::file::TlsFile;
 use super::options::{BadTls, TlsOptions};
 use super::pem;
 
-/// The names in a certificate.
+/// The common name and the subject alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Names {
     /// The common name; the last one, if there are several, as in Go.
     pub(super) common: String,
-    /// Host names.
+    /// The DNS names among the subject alternative names.
     pub(super) hosts: Vec<String>,
-    /// Addresses.
+    /// The IP addresses among the subject alternative names.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// The common name in a certificate, which is read as PEM.
+/// Returns the common name of the first certificate in a PEM file.
 ///
 /// # Errors
 /// The file cannot be read, or there is no certificate in it.
@@ -64,7 +64,7 @@ impl Names {
         self.hosts.iter().any(|name| matches(name, host))
     }
 
-    /// Explains that the certificate does not have this host name or address.
+    /// Returns the error message for a certificate that is not valid for `host`.
     pub(super) fn mismatch(&self, host: &str) -> String {
         let addresses = self.addresses.iter().map(IpAddr::to_string);
         let hosts = self.hosts.iter().map(|host| host.escape_debug().to_string());
@@ -75,7 +75,7 @@ impl Names {
     }
 }
 
-/// Names of which a certificate must have one.
+/// An allow list of common names and host names. A certificate must match one of them.
 #[derive(Clone, Debug)]
 pub(super) struct Allowed {
     common: Vec<String>,
@@ -83,13 +83,13 @@ pub(super) struct Allowed {
 }
 
 impl Allowed {
-    /// Those in the options.
+    /// Builds the allow list from `allowed_names` and `allowed_hosts`.
     pub(super) fn of(options: &TlsOptions) -> Allowed {
         let TlsOptions { allowed_names, allowed_hosts, .. } = options;
         Allowed { common: allowed_names.clone(), hosts: allowed_hosts.clone() }
     }
 
-    /// Whether a certificate has one of the names. Without any, all certificates are allowed.
+    /// Whether a certificate has an allowed name. An empty allow list allows all certificates.
     pub(super) fn covers(&self, certificate: &[u8]) -> bool {
         if self.common.is_empty() && self.hosts.is_empty() {
             return true;

@@ -14,29 +14,29 @@ pub struct TlsOptions {
     pub key_file: PathBuf,
     /// The certificate and key for connections that this member opens: both, or neither.
     pub client_pair: (PathBuf, PathBuf),
-    /// The CAs of client certificates, as PEM. With this, each client needs a certificate.
-    /// A change of the file applies from the next handshake on.
+    /// The CAs of client certificates, as PEM. If set, each client needs a certificate. A change of
+    /// the file applies from the next handshake on.
     pub ca_file: Option<PathBuf>,
     /// Whether clients need a certificate, whose common name is their user.
     pub client_cert_auth: bool,
     /// The list of revoked certificates, as DER.
     pub crl_file: Option<PathBuf>,
-    /// Common names of which a client's certificate must have one, if there are any.
+    /// If not empty, a client's certificate must have one of these common names.
     pub allowed_names: Vec<String>,
-    /// Host names of which a client's certificate must have one, if there are any.
+    /// If not empty, a client's certificate must be valid for one of these host names.
     pub allowed_hosts: Vec<String>,
-    /// Whether connections that this member opens go to servers with any certificate: those
-    /// that members make for themselves have no common CA.
+    /// Whether outgoing connections accept any server certificate. This is for members with
+    /// self-signed certificates, which share no CA.
     pub trusts_all: bool,
-    /// Whether the addresses in a client's certificate must include the client's own.
+    /// Whether a client's certificate must be valid for the address that the client connects from.
     pub checks_address: bool,
-    /// The oldest version that is accepted.
+    /// The oldest TLS version that is accepted.
     pub oldest: TlsVersion,
-    /// The newest version that is accepted.
+    /// The newest TLS version that is accepted.
     pub newest: TlsVersion,
     /// The names of the cipher suites for TLS 1.2; an empty list means all.
     pub suites: Vec<String>,
-    /// The log's message about a refused connection.
+    /// The log message for a rejected connection.
     pub rejection: &'static str,
 }
 
@@ -64,9 +64,9 @@ impl Default for TlsOptions {
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
-    /// 1.2
+    /// TLS 1.2.
     V12,
-    /// 1.3
+    /// TLS 1.3.
     V13,
 }
 
@@ -75,7 +75,7 @@ pub enum TlsVersion {
 #[error("{0}")]
 pub struct BadTls(pub(super) String);
 
-/// The names that Go programs accept; the suites of TLS 1.3 are always on.
+/// The cipher suite names that Go programs accept. The TLS 1.3 suites are always enabled.
 const NAMES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -107,7 +107,7 @@ const NAMES: &[&str] = &[
 ];
 
 impl TlsVersion {
-    /// Reads a version; an empty text is `None`.
+    /// Parses `TLS1.2` or `TLS1.3`; an empty string gives `None`.
     ///
     /// # Errors
     /// The version is not supported.
@@ -135,7 +135,7 @@ impl TlsOptions {
         }
     }
 
-    /// The suites in the options that are not supported.
+    /// Returns the configured cipher suites that kat does not support.
     pub fn missing_suites(&self) -> Vec<&str> {
         let known = ring_provider().cipher_suites;
         let is_missing = |name: &&str| !known.iter().any(|suite| has_name(suite, name));
@@ -161,13 +161,13 @@ impl TlsOptions {
     }
 }
 
-/// The cryptography of all connections.
+/// Returns the rustls crypto provider, based on ring, that all connections use.
 #[allow(deprecated, reason = "rustls deprecates ring for its lack of what `hybrid.rs` adds")]
 pub(super) fn ring_provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// Whether a suite has this name; two suites have a shorter name too.
+/// Whether a cipher suite has this Go name. Two suites also have a name without `_SHA256`.
 fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
     own == name || own.strip_suffix("_SHA256").is_some_and(|short| short == name)

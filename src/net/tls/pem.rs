@@ -16,10 +16,10 @@ const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The most labels that a description lists.
+/// The maximum number of PEM labels that the description of a file lists.
 const LABELS_MAX: usize = 4;
 
-/// Go ignores the unused bits of the last character.
+/// A base64 decoder that, like Go's, ignores the unused bits of the last character.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -27,7 +27,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// One block of a PEM file.
 pub struct Block {
-    /// The words after `BEGIN`.
+    /// The block's type: the words after `BEGIN`, such as `CERTIFICATE`.
     pub(super) label: String,
     /// Whether the label or a header says that a password is needed.
     pub(super) is_encrypted: bool,
@@ -75,7 +75,8 @@ pub(super) fn certificates(file: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<>
     blocks(file).into_iter().filter(|block| block.label == "CERTIFICATE").map(|block| block.der)
 }
 
-/// Explains why a block of the file was skipped, if one was. The text follows "the file".
+/// Explains why a PEM block was skipped, if any was. The text continues a sentence that starts with
+/// the file's name.
 pub(super) fn skipped(file: &[u8]) -> Option<&'static str> {
     let begun = file.windows(BEGIN.len()).filter(|window| *window == BEGIN).count();
     if begun <= blocks(file).len() {
@@ -99,7 +100,8 @@ pub(super) fn skipped(file: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Says what is in a file, without showing a secret. The text follows "the file".
+/// Describes a file's content without revealing secrets. The text continues a sentence that starts
+/// with the file's name.
 pub(super) fn describe(file: &[u8]) -> String {
     if let Some(why) = skipped(file) {
         return why.to_owned();

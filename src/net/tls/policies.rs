@@ -19,14 +19,14 @@ type Policies<'a> = BTreeSet<&'a [u8]>;
 #[derive(Default)]
 struct Extensions<'a> {
     policies: Policies<'a>,
-    /// Pairs of the issuer's policy and the subject's.
+    /// The policy mappings, as pairs of the issuer's policy and the subject's policy.
     mappings: Vec<(&'a [u8], &'a [u8])>,
     require_explicit: Option<u32>,
     inhibit_mapping: Option<u32>,
     inhibit_any: Option<u32>,
 }
 
-/// Checks a chain, which begins with the leaf and ends with the CA.
+/// Whether a chain, ordered from the leaf to the CA, meets its certificate policy requirements.
 pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     let mut expected = Policies::from([ANY]);
     // The number of certificates until each restriction applies.

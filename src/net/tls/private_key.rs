@@ -33,7 +33,7 @@ fn by_ring(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     forms.iter().find_map(|key| any_supported_type(key).ok())
 }
 
-/// Parses an elliptic curve key in either form.
+/// Parses an elliptic curve private key in PKCS#8 or SEC 1 form.
 macro_rules! secret {
     ($curve:ident, $der:expr) => {
         $curve::SecretKey::from_pkcs8_der($der)
@@ -42,8 +42,7 @@ macro_rules! secret {
     };
 }
 
-/// Encodes a P-256 or P-384 key with its uncompressed public point, which ring requires. Java
-/// leaves it out.
+/// Adds the uncompressed public point to a P-256 or P-384 key: ring requires it, Java omits it.
 fn with_public_point(der: &[u8]) -> Option<Vec<u8>> {
     let encoded = match secret!(p256, der) {
         Some(key) => key.to_pkcs8_der(),
@@ -78,7 +77,7 @@ enum Secret {
     Rsa(Arc<rsa::PrivateKey>),
 }
 
-/// A key with the scheme of one handshake.
+/// A private key with the signature scheme that one handshake chose.
 #[derive(Debug)]
 struct KeySigner {
     secret: Secret,

@@ -13,7 +13,7 @@ use kat_proto::small_file;
 /// The size limit of `/etc/hosts`, which may be a long block list. A larger file is ignored.
 const HOSTS_BYTES_MAX: u64 = 16 << 20;
 
-/// The time for one name server. Three of them fit into the time of a handshake.
+/// The timeout per name server. Three such timeouts fit into the handshake timeout.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type of a PTR record.
@@ -42,7 +42,7 @@ fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
     names
 }
 
-/// Returns the name that has the PTR records of an address.
+/// Returns the `in-addr.arpa` or `ip6.arpa` name that holds the PTR records of an address.
 fn reversed(address: IpAddr) -> String {
     let (labels, zone): (Vec<String>, _) = match address {
         IpAddr::V4(v4) => (v4.octets().map(|byte| byte.to_string()).into(), "in-addr"),

@@ -17,20 +17,20 @@ use parking_lot::Mutex;
 use super::facts::CertificateFacts;
 use crate::filter::{Filter, Filtered};
 
-/// Marks a request of a connection whose certificate is revoked.
+/// A request extension that marks the connection's client certificate as revoked.
 #[derive(Clone, Copy, Debug)]
 pub struct Revoked;
 
-/// The most certificates that wait for [`Revocations::take_seen`]. Further ones are not noted.
+/// The most certificates kept for [`Revocations::take_seen`]; further ones are not recorded.
 const SEEN_MAX: usize = 1000;
 
-/// How often a refusal is logged: a refused client usually retries at once.
+/// The minimum interval between logged rejections: a rejected client usually retries at once.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Returns why a certificate is refused, if it is.
+/// A revocation rule: returns the reason if the certificate is revoked, and otherwise `None`.
 type Rule = Arc<dyn Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync>;
 
-/// The rule for revoked certificates and the open connections; cheap to clone.
+/// The current revocation rule, and the open connections that it applies to; cheap to clone.
 #[derive(Clone, Default)]
 pub struct Revocations(Arc<Mutex<State>>);
 
@@ -39,12 +39,12 @@ struct State {
     rule: Option<Rule>,
     open: BTreeMap<u64, Arc<Open>>,
     last_number: u64,
-    /// Accepted certificates, by serial number.
+    /// The certificates accepted since the last `take_seen`, by serial number.
     seen: BTreeMap<Vec<u8>, CertificateFacts>,
     logged: Option<Instant>,
 }
 
-/// An open connection.
+/// An open connection's client certificate, and the means to abort the connection on revocation.
 struct Open {
     certificate: CertificateFacts,
     is_revoked: AtomicBool,
@@ -54,14 +54,14 @@ struct Open {
 /// The treatment of a new connection with a revoked certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnRevoked {
-    /// It is closed after the handshake.
+    /// The connection is closed after the handshake.
     Close,
-    /// It stays open, and every request is refused with the reason. A removed member learns of
-    /// its removal that way.
+    /// The connection stays open, and every request is rejected with the reason. A removed member
+    /// learns of its removal that way.
     Explain,
 }
 
-/// The decision about a new connection.
+/// The result of checking a new connection's client certificate against the revocations.
 pub enum Verdict {
     /// The listener has no revocations, or the client has no certificate.
     Unchecked,
@@ -71,7 +71,7 @@ pub enum Verdict {
     Revoked(OnRevoked),
 }
 
-/// Keeps a connection in the list of open ones until it is dropped.
+/// Keeps a connection subject to later revocations, until this value is dropped.
 pub struct Registration {
     revocations: Revocations,
     number: u64,
@@ -79,7 +79,8 @@ pub struct Registration {
 }
 
 impl Revocations {
-    /// Replaces the rule. When this returns, no connection that it refuses reads or writes again.
+    /// Replaces the revocation rule. After this call, no connection with a certificate that the
+    /// rule rejects can read or write.
     pub fn set(
         &self,
         rule: impl Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync + 'static,
@@ -106,7 +107,7 @@ impl Revocations {
         std::mem::take(&mut self.0.lock().seen).into_values().collect()
     }
 
-    /// Decides about a connection whose certificate the handshake has verified.
+    /// Checks a verified client certificate against the rule, and registers an accepted connection.
     pub(super) fn admit(&self, der: &[u8], remote: &str, on_revoked: OnRevoked) -> Verdict {
         let Ok(certificate) = CertificateFacts::of_der(der) else {
             return Verdict::Revoked(OnRevoked::Close);
@@ -141,7 +142,7 @@ impl std::fmt::Debug for Revocations {
 }
 
 impl Registration {
-    /// Wraps the stream of the connection, which fails once its certificate is revoked.
+    /// Wraps the connection's stream, so that its I/O fails once the certificate is revoked.
     pub fn guard<I>(self, io: I) -> Filtered<I, Registration> {
         Filtered { io, filter: self }
     }

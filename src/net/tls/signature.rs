@@ -22,7 +22,7 @@ use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 use super::der::{Der, INTEGER, SEQUENCE};
 use super::options::ring_provider;
 
-/// The sizes of RSA keys whose signatures count.
+/// The supported sizes of RSA keys, in bits.
 pub(super) const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
 /// The largest RSA key that the other side of a handshake may send; Go's limit.
@@ -31,7 +31,7 @@ const SENT_RSA_BYTES_MAX: usize = 1024;
 /// The sizes of RSA keys that ring verifies, in bytes.
 const RING_RSA_BYTES: RangeInclusive<usize> = 256..=1024;
 
-/// The schemes of handshakes, in the order of preference.
+/// The signature schemes for handshakes, in order of preference.
 pub(super) const HANDSHAKE_SCHEMES: [(SignatureScheme, Scheme); 10] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, Scheme::Ecdsa(Hash::Sha256)),
     (SignatureScheme::ECDSA_NISTP384_SHA384, Scheme::Ecdsa(Hash::Sha384)),
@@ -61,14 +61,14 @@ pub(super) enum Hash {
 pub(super) enum Scheme {
     Ecdsa(Hash),
     Pkcs1(Hash),
-    /// With a salt of the hash's length.
+    /// RSA-PSS, with a salt as long as the hash.
     Pss(Hash),
     Ed25519,
 }
 
 /// The public key of a certificate.
 pub(super) struct PublicKey {
-    /// One of the constants in `alg_id`.
+    /// The key's algorithm: one of the constants in `alg_id`.
     algorithm: Id,
     bytes: Vec<u8>,
 }
@@ -120,7 +120,7 @@ impl Scheme {
     }
 }
 
-/// The hash of RSA-PSS parameters, which the mask function MGF1 must use too.
+/// Returns the hash function of RSA-PSS parameters. The mask function MGF1 must use the same hash.
 fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
     let parameters = RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?;
     let (oid, hash) = match parameters.salt_length() {
@@ -135,7 +135,7 @@ fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
     (*parameters.hash_algorithm_oid() == oid && is_usual).then_some(hash)
 }
 
-/// The modulus of an RSA key without its sign, and the exponent; both are positive.
+/// Returns the modulus (without its sign byte) and exponent of an RSA key; both must be positive.
 fn rsa_numbers(key: &[u8]) -> Option<(&[u8], i64)> {
     let mut numbers = Der(key).read(SEQUENCE)?;
     let modulus = numbers.integer(INTEGER).filter(|bytes| bytes[0] < 0x80 && *bytes != [0])?;
@@ -155,7 +155,8 @@ macro_rules! ecdsa {
 }
 
 impl PublicKey {
-    /// Reads a key; `None` if it is of a type that may stand in a CA file but verifies nothing.
+    /// Parses a public key. `Ok(None)` is a key type that is allowed in a CA file, but cannot
+    /// verify signatures.
     pub(super) fn parse(info: &SubjectPublicKeyInfo<'_>) -> Result<Option<Self>, &'static str> {
         let bytes = info.subject_public_key.data.to_vec();
         let AlgorithmIdentifier { algorithm, parameters } = &info.algorithm;
@@ -202,7 +203,7 @@ impl PublicKey {
         Ok(Some(PublicKey { algorithm, bytes }))
     }
 
-    /// Whether the other side of a handshake must not send this key.
+    /// Whether this is an RSA key over 8192 bits, which a TLS peer must not send.
     pub(super) fn is_too_large(&self) -> bool {
         self.algorithm == alg_id::RSA_ENCRYPTION
             && rsa_numbers(&self.bytes).is_some_and(|it| it.0.len() > SENT_RSA_BYTES_MAX)
@@ -220,7 +221,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether this key made a signature of a message.
+    /// Whether `signature` is this key's valid signature of `message`.
     pub(super) fn verifies(&self, scheme: Scheme, message: &[u8], signature: &[u8]) -> bool {
         let PublicKey { algorithm, bytes } = self;
         // An RSA signature is as long as the key.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use super::der::{Der, GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, SET, UTC_TIME};
 use super::syntax::{is_base, mailbox, uri_host};
 
-/// The tags of the kinds of names that are enforced.
+/// The DER tags of the alternative name types that name constraints are enforced for.
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const URI: u8 = 0x86;
@@ -28,7 +28,7 @@ pub(super) struct Constraints<'a> {
     pub(super) excluded: Vec<Base<'a>>,
 }
 
-/// One constraint.
+/// One name constraint: the base of a permitted or excluded subtree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Base<'a> {
     Dns(&'a str),
@@ -36,7 +36,7 @@ pub(super) enum Base<'a> {
     Uri(&'a str),
     /// A network and its mask.
     Network(&'a [u8], &'a [u8]),
-    /// A kind of name that is not enforced.
+    /// A name type for which constraints are not enforced.
     Other,
 }
 
@@ -106,7 +106,7 @@ fn extension(input: &mut Der<'_>) -> Option<()> {
     fields.read(OCTET_STRING).map(drop)
 }
 
-/// Checks the value of an extension, if Go reads those with this OID.
+/// Checks an extension's value, if Go parses extensions with this OID. `None` means malformed.
 pub(super) fn check_extension(oid: &[u8], is_critical: bool, value: &[u8]) -> Option<()> {
     let mut value = Der(value);
     match oid {
@@ -142,7 +142,7 @@ fn alternative_name(names: &mut Der<'_>) -> Option<()> {
         EMAIL | DNS => ascii(name).map(drop),
         URI => uri_host(ascii(name)?).map(drop),
         ADDRESS => [4, 16].contains(&name.len()).then_some(()),
-        // Go skips such a name, and `x509-parser` would let it count.
+        // Go skips a name with a constructed tag, but `x509-parser` would accept it.
         _ => (![EMAIL, DNS, URI, ADDRESS].contains(&(tag & !CONSTRUCTED))).then_some(()),
     }
 }
@@ -184,7 +184,7 @@ fn access_description(list: &mut Der<'_>) -> Option<()> {
     description.optional(URI).map(drop)
 }
 
-/// Reads the value of the extension for name constraints.
+/// Parses the value of the name constraints extension; `None` if it is malformed.
 pub(super) fn name_constraints(value: &[u8]) -> Option<Constraints<'_>> {
     let mut value = Der(value);
     let mut lists = value.read(SEQUENCE)?;

@@ -10,7 +10,7 @@ pub(super) fn is_domain(name: &str) -> bool {
     name.is_empty() || name.split('.').all(is_label)
 }
 
-/// The same for the base of a constraint, which may begin with a dot.
+/// Whether a name is valid as the base of a name constraint: a domain, which may begin with a dot.
 pub(super) fn is_base(name: &str) -> bool {
     name != "." && !name.starts_with("..") && is_domain(name.strip_prefix('.').unwrap_or(name))
 }
@@ -39,7 +39,7 @@ pub(super) fn mailbox(address: &str) -> Option<(String, &str)> {
     is_domain(domain).then_some((user, domain))
 }
 
-/// The host of a URI with its port; empty if it has none, and `None` if the URI is malformed.
+/// Returns the host and port of a URI: empty if the URI has no host, `None` if it is malformed.
 pub(super) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {

@@ -28,8 +28,8 @@ impl Authority {
         Authority { folder, issuer }
     }
 
-    /// The options of a member with this common name on this host: it has a certificate,
-    /// and asks others for one.
+    /// Issues a certificate with the common name `name` for `host`, and returns the TLS options of
+    /// a member that uses it and requires client certificates.
     pub fn member(&self, name: &str, host: &str) -> TlsOptions {
         let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);

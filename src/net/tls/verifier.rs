@@ -17,13 +17,13 @@ use super::names::{Allowed, Names};
 use super::signature::HANDSHAKE_SCHEMES;
 use super::x509::Certificate;
 
-/// The checks of one handshake.
+/// The certificate and signature verifier of one TLS handshake.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None` accepts any certificate whose key the other side has.
+    /// The trusted CAs. `None` accepts any certificate whose private key the other side holds.
     authorities: Option<Arc<Authorities>>,
     allowed: Allowed,
-    /// The reason for a refusal. An error of rustls has no room for a text beside its alert.
+    /// The reason why the certificate was rejected. A rustls error carries only the alert, no text.
     refusal: OnceLock<String>,
 }
 
@@ -46,7 +46,7 @@ impl Verifier {
         alert.into()
     }
 
-    /// Verifies the certificate of a server with this host name, or else that of a client.
+    /// Verifies a server's certificate for `host`, or a client's certificate if `host` is `None`.
     fn verify(
         &self,
         leaf: &[u8],

@@ -7,7 +7,7 @@ use std::io;
 
 use rustls::{AlertDescription, Error};
 
-/// The error of a handshake, for the log.
+/// Formats a handshake error for the log, with Go's wording for received TLS alerts.
 pub(super) fn words(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
@@ -19,7 +19,7 @@ pub(super) fn words(error: &io::Error) -> String {
     }
 }
 
-/// The alerts about certificates and versions.
+/// Returns Go's text for the alerts about certificates and versions; `None` for other alerts.
 fn of_alert(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::HandshakeFailure => "handshake failure",

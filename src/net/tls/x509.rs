@@ -26,7 +26,7 @@ const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
 /// A parsed certificate.
 pub(super) struct Certificate<'a> {
     pub(super) x509: X509Certificate<'a>,
-    /// `None` for a type of key that TLS does not use here.
+    /// The public key; `None` for a key type that kat cannot verify signatures with.
     pub(super) key: Option<PublicKey>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Certificate<'a> {
         structure::name_constraints(found?.value)
     }
 
-    /// Whether another certificate has the same names and key, as a cross-signed one has.
+    /// Whether `other` has the same subject, alternative names and key, as after cross-signing.
     pub(super) fn has_same_owner(&self, other: &Certificate<'a>) -> bool {
         self.x509.subject().as_raw() == other.x509.subject().as_raw()
             && self.x509.public_key().raw == other.x509.public_key().raw
@@ -89,7 +89,7 @@ impl<'a> Certificate<'a> {
         self.x509.is_ca()
     }
 
-    /// Checks that the certificate may sign others. One of version 1 cannot say so, and may.
+    /// Checks that the certificate may sign certificates. Version 1 has no CA flag, and may sign.
     pub(super) fn check_may_sign(&self) -> Result<(), &'static str> {
         if self.x509.version() == X509Version::V3 && !self.is_ca() {
             return Err("it lacks basicConstraints=CA:TRUE");
@@ -102,14 +102,14 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// Whether the path length allows so many intermediate certificates below this one.
+    /// Whether the path length constraint allows `count` intermediates below this certificate.
     pub(super) fn allows_intermediates(&self, count: usize) -> bool {
         let constraints = self.x509.basic_constraints().ok().flatten();
         let max = constraints.and_then(|found| found.value.path_len_constraint);
         max.is_none_or(|max| usize::try_from(max).is_ok_and(|max| count <= max))
     }
 
-    /// The OID of a critical extension that is not understood.
+    /// Returns the OID of the first critical extension that kat does not handle, if any.
     pub(super) fn unhandled_extension(&self) -> Option<String> {
         let mut extensions = self.x509.extensions().iter();
         extensions.find(|it| it.critical && !is_handled(it)).map(|it| it.oid.to_string())
