@@ -6,7 +6,8 @@
 //!  net            HTTP and gRPC clients
 //! ```
 //!
-//! Imports go down. This crate is a part of `kat`, and promises nothing by itself.
+//! A module imports only the modules listed below it. This crate is internal to `kat`, and has no
+//! stable interface.
 
 pub mod api;
 #[cfg(any(test, fuzzing))]

@@ -1,11 +1,11 @@
 //! The target `bolt`: a bbolt file, which is read, written and read again.
 //!
-//! If the first byte is zero, the file follows. Otherwise the byte is the number of the root
-//! page, and pages follow, each behind its length. They are padded, numbered and put behind valid
-//! meta pages, because random changes would hardly find a valid checksum.
+//! If the first input byte is zero, the rest is the file. Otherwise the byte is the root page's
+//! number, and length-prefixed pages follow. They are padded, numbered and placed after valid meta
+//! pages, because random mutations would hardly find a valid checksum.
 //!
-//! What can be read can be written, and then it is still the same. If it is a snapshot of
-//! a store, that store must serve.
+//! A file that can be read must survive a write and a second read unchanged. If the file imports as
+//! a snapshot, the resulting store must serve reads and writes.
 
 use std::io::{self, Cursor};
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use kat_proto::ids::{ClusterId, LogIndex, ProposalId, Term};
 use kat_proto::kat::log::LeaseExpire;
 use kat_proto::mvccpb::KeyValue;
 
-/// The smallest size of a page.
+/// The smallest bbolt page size, in bytes.
 const PAGE_BYTES: usize = 1024;
-/// The number of the first page behind the meta pages.
+/// The number of the first page after the meta pages.
 const FIRST_PAGE: u64 = 2;
-/// Kinds of pages.
+/// bbolt's flags for branch pages and leaf pages.
 const BRANCH: u8 = 1;
 const LEAF: u8 = 2;
-/// The least space that a row takes in a file beside its key and value.
+/// The minimum bytes that a row occupies in a bbolt file, besides its key and value.
 const ELEMENT_BYTES: usize = 16;
 
-/// What was read. A bucket is everything up to its end.
+/// An item read from a bbolt file. A bucket contains all items up to its `End`.
 #[derive(Debug, PartialEq)]
 enum Found {
     Bucket(Vec<u8>),
@@ -41,7 +41,7 @@ enum Found {
     End,
 }
 
-/// Reads a file, and writes what it holds.
+/// Runs the `bolt` fuzz target on one input.
 pub(super) fn run(data: &[u8]) {
     match data {
         [] => {}
@@ -67,7 +67,7 @@ fn import(file: &[u8]) -> Option<Store> {
     Some(Store::open(engine, &Options::default()).expect("what was imported can be opened"))
 }
 
-/// Reads and changes all that is in a store.
+/// Reads, overwrites and deletes all keys of a store, and expires all its leases.
 fn serve(mut store: Store) {
     let reader = store.reader();
     let (key, range_end) = ("\0".into(), "\0".into());
@@ -115,7 +115,7 @@ fn collect(file: &[u8]) -> io::Result<Vec<Found>> {
     Ok(found)
 }
 
-/// Writes a bucket up to its end.
+/// Writes the items of a bucket, up to its `End`.
 fn put_all(found: &mut std::slice::Iter<'_, Found>, file: &mut Writer<'_>) -> io::Result<()> {
     while let Some(item) = found.next() {
         match item {
@@ -130,7 +130,7 @@ fn put_all(found: &mut std::slice::Iter<'_, Found>, file: &mut Writer<'_>) -> io
     Ok(())
 }
 
-/// Builds a file of pages behind two valid meta pages.
+/// Builds a bbolt file from length-prefixed pages, which follow the two meta pages.
 fn build(root: u8, mut pages: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     let mut number = FIRST_PAGE;
@@ -150,7 +150,7 @@ fn build(root: u8, mut pages: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Small files, whole and as pages.
+/// Returns the seed inputs: small bbolt files, whole and as lists of pages.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let rows = |count: u8| {
         move |file: &mut Writer<'_>| {
@@ -174,7 +174,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The snapshot of a store with a key, a deletion and a lease.
+/// Writes the snapshot of a store with a key, a deletion and a lease.
 fn fill_store(file: &mut Writer<'_>) -> io::Result<()> {
     let kv = KeyValue {
         key: "k".into(),
@@ -199,7 +199,7 @@ fn fill_store(file: &mut Writer<'_>) -> io::Result<()> {
     })
 }
 
-/// The pages of a small file, as input.
+/// Converts a small bbolt file to a fuzz input of length-prefixed pages.
 fn pages_of(file: &[u8]) -> Vec<u8> {
     let pages = file.chunks(4096).skip(2);
     let root = u8::try_from(file.len() / 4096 - 1).expect("it is short");
@@ -212,7 +212,7 @@ fn pages_of(file: &[u8]) -> Vec<u8> {
     seed
 }
 
-/// The pages of a branch with two leaves below.
+/// Returns the fuzz input for a branch page with two leaves.
 fn tree() -> Vec<u8> {
     let leaf = |key: u8| record(&[LEAF, 1], &[&row(0, 1, 1)[..], &[key, 7]].concat());
     let child = |page: u8| [[0; 8], u64::from(page).to_le_bytes()].concat();
@@ -220,20 +220,20 @@ fn tree() -> Vec<u8> {
     [vec![4], leaf(b'a'), leaf(b'b'), branch].concat()
 }
 
-/// The page of a bucket that stands in its row.
+/// Returns the fuzz input for an inline bucket, which is stored inside its parent's row.
 fn small_bucket() -> Vec<u8> {
     let inside = [&[0; 16 + 8][..], &head(&[LEAF, 1]), &row(0, 1, 1), b"kv"].concat();
     let outside = [&row(1, 1, u8::try_from(inside.len()).expect("it is small")), &b"b"[..]];
     [vec![2], record(&[LEAF, 1], &[outside.concat(), inside].concat())].concat()
 }
 
-/// A page's kind and count, behind its number.
+/// Encodes the part of a page header that follows the page number: the kind and the element count.
 fn head(kind_and_count: &[u8; 2]) -> [u8; 8] {
     let [kind, count] = *kind_and_count;
     [kind, 0, count, 0, 0, 0, 0, 0]
 }
 
-/// The last element of a leaf: its flags, and the lengths of key and value.
+/// Encodes the header of a leaf's last element: its flags, and the lengths of key and value.
 fn row(flags: u8, key: u8, value: u8) -> [u8; 16] {
     let mut row = [0; 16];
     for (at, number) in [(0, flags), (4, 16), (8, key), (12, value)] {

@@ -41,7 +41,7 @@ fn member(id: u64) -> pb::Member {
     pb::Member { id, peer_ur_ls: vec![format!("http://{id}")], ..pb::Member::default() }
 }
 
-/// Makes a compatible member of two, whose store holds entry 2 of term 1.
+/// Bootstraps one of two members, in the compatible phase. Its store is at index 2, term 1.
 fn founded() -> Engines {
     let (engines, members) = (empty_engines(), vec![member(1), member(2)]);
     let genesis = Genesis { cluster: CLUSTER, members, index: LogIndex(2), term: Term(1) };
@@ -60,8 +60,8 @@ fn open_store() -> Store {
     Store::open(engine, &store::Options::default()).expect("it was just written")
 }
 
-/// Takes over a WAL. After the first byte, each record is its kind, its length and its data.
-/// A member that was taken over must start, and be able to go back.
+/// Takes over an etcd WAL. After the first byte, each record is its kind, its length and its data.
+/// After a successful takeover, the member must start, and must convert back to etcd's format.
 pub(super) fn wal(data: &[u8]) {
     let Some((mode, mut rest)) = data.split_first() else { return };
     let mut wal = rest.to_vec();
@@ -119,7 +119,7 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
     vec![framed, [&[0], &files().wal[..]].concat()]
 }
 
-/// Reads a `.snap` file, or the v2 store in one. What was read can be written and read again.
+/// Reads a `.snap` file, or the v2 store in it. A readable input must survive a round trip.
 pub(super) fn snap(data: &[u8]) {
     let file = match data {
         [] => return,
@@ -141,7 +141,7 @@ pub(super) fn snap_seeds() -> Vec<Vec<u8>> {
     vec![[&[0], &files().snap.unwrap_or_default()[..]].concat(), [&[1], &json[..]].concat()]
 }
 
-/// Applies an entry of etcd. One that counts as readable must not make the store panic.
+/// Applies a raft entry in etcd's format. An entry that passes `is_readable` must not panic.
 pub(super) fn entry(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
     if is_etcd_entry(&data) && is_readable(&data) {
@@ -184,8 +184,9 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
     requests.into_iter().map(entry).chain([v2.encode_to_vec()]).collect()
 }
 
-/// Imports the body of a snapshot between members: kat's stream after a zero, and otherwise a
-/// raft snapshot after its length, and a database. A store that was imported must open.
+/// Imports the body of a snapshot between members. If the first byte is zero, kat's row stream
+/// follows; otherwise a length-prefixed raft snapshot and an etcd database. An imported store must
+/// open.
 pub(super) fn snapshot(data: &[u8]) {
     let engine = Arc::new(Memory::new(ENGINE));
     let imported = match data {
@@ -194,7 +195,7 @@ pub(super) fn snapshot(data: &[u8]) {
         [_, body @ ..] => {
             let mut body = body;
             let Ok(snapshot) = peer::Snapshot::decode_length_delimited(&mut body) else { return };
-            // Without a database of its own, the message goes with a valid one.
+            // If the input has no database, the raft snapshot is paired with a valid database.
             let database = if body.is_empty() { files().database } else { body.to_vec() };
             replica::import_etcd(&*engine, CLUSTER, &snapshot, Cursor::new(database))
         }

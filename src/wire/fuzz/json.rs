@@ -20,7 +20,7 @@ pub(super) fn run(data: &[u8]) {
     }
 }
 
-/// Requests for every path, with all fields set.
+/// Returns the seed inputs: a request for every path, with all fields set.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let body = |example: api::Example| [example.path.as_bytes(), b"\n", &example.json].concat();
     let mut seeds: Vec<_> = (0..4).flat_map(api::examples).map(body).collect();

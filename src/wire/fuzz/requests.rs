@@ -1,8 +1,8 @@
 //! The target `requests`: gRPC calls, one after another, from their bytes to the store.
 //!
-//! Each call is a record: the number of its method, the place where its body is cut in two, its
-//! length, the body. Valid writes are applied. Reads are answered in all forms: as a message, as
-//! rows, in pieces, which must agree. At the end the store must equal what is on its disk.
+//! Each call is a record: its method number, the offset at which its body is split in two, the
+//! body's length, and the body. Valid writes are applied. Reads are answered as a message, as rows
+//! and in chunks, and all forms must agree. At the end, the store must equal a reopened store.
 
 use std::sync::Arc;
 
@@ -21,15 +21,15 @@ use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, ProposalId, Revisio
 
 const TERM: Term = Term(1);
 
-/// Set in the first byte of a record if the body lacks the prefix of a gRPC message.
+/// A flag in a record's first byte: the body lacks the gRPC length prefix, so the target adds it.
 const FRAMED: u8 = 0x80;
-/// Set in the first byte of a record if the caller is the user `root`.
+/// A flag in a record's first byte: the caller is the user `root`.
 const AS_ROOT: u8 = 0x40;
 
-/// The size of the pieces of ranges and histories.
+/// The chunk size, in bytes, in which ranges and histories are read.
 const PIECE_BYTES: usize = 16;
 
-/// Carries out calls.
+/// Runs the `requests` fuzz target: executes each call in the input against a new store.
 pub(super) fn run(data: &[u8]) {
     let mut server = Server::new();
     let mut rest = data;
@@ -61,7 +61,7 @@ impl Server {
         Store::open(engine, &Options::default()).expect("what a store wrote it can read")
     }
 
-    /// Carries out a call, unless it is refused.
+    /// Decodes and executes one call, unless the API rejects it.
     fn take(&mut self, call: u8, cut: usize, bytes: &[u8]) {
         let mut body = Vec::new();
         if call & FRAMED != 0 {
@@ -104,7 +104,7 @@ impl Server {
         );
     }
 
-    /// Compares the store with what is on its disk, after compacted rows are removed.
+    /// Purges compacted rows, and checks that the store equals one reopened from its engine.
     fn close(mut self) {
         while self.store.purge() {}
         let (before, after) = (self.store.reader(), Server::open(&self.engine).reader());
@@ -124,7 +124,7 @@ impl Server {
     }
 }
 
-/// Reads what a request asks for, even without permission.
+/// Executes a read request, even if the caller lacks permission.
 fn look(reader: &Reader, caller: &Caller, wish: Wish) {
     match wish {
         Wish::Range(request) => {
@@ -151,7 +151,7 @@ fn look(reader: &Reader, caller: &Caller, wish: Wish) {
     }
 }
 
-/// A range as a message, and as rows.
+/// Reads a range as a message and as rows, and checks that both agree.
 fn range(reader: &Reader, request: &pb::RangeRequest) {
     let answer = reader.range(request);
     if let Ok(answer) = &answer {
@@ -166,7 +166,7 @@ fn range(reader: &Reader, request: &pb::RangeRequest) {
     }
 }
 
-/// Rows as the message that they make.
+/// Encodes the rows of a range as a `RangeResponse`.
 fn read(mut rows: RangeRows) -> Vec<u8> {
     let pb::RangeResponse { header, more, count, .. } = rows.frame();
     let head = pb::RangeResponse { header, ..Default::default() };
@@ -177,7 +177,7 @@ fn read(mut rows: RangeRows) -> Vec<u8> {
     message
 }
 
-/// The pieces of a range make the whole, each sorted by itself.
+/// Checks that the chunks of a streamed range add up to the whole range, ignoring their order.
 fn stream(reader: &Reader, request: &pb::RangeRequest) {
     let mut whole = reader.range(request);
     let Ok(mut pieces) = reader.range_stream(request, PIECE_BYTES) else {
@@ -196,7 +196,7 @@ fn stream(reader: &Reader, request: &pb::RangeRequest) {
     assert_eq!(Ok(sum), whole);
 }
 
-/// Everything that happened in a range, from some revision on.
+/// Reads a key range's history from the watch's start revision, and checks its revisions and keys.
 fn watch(reader: &Reader, create: &pb::WatchCreateRequest) {
     let range = KeyRange::new(&create.key, &create.range_end);
     let mut from = Revision(create.start_revision);
@@ -213,7 +213,7 @@ fn watch(reader: &Reader, create: &pb::WatchCreateRequest) {
     }
 }
 
-/// A record of a message.
+/// Encodes a call of the gRPC method `call` as an input record.
 fn record(call: &str, message: &[u8]) -> Vec<u8> {
     let number = api::number(call).expect("the method exists");
     // A longer message is cut off.
@@ -222,7 +222,7 @@ fn record(call: &str, message: &[u8]) -> Vec<u8> {
     [&[number | FRAMED | AS_ROOT, 3, length], kept].concat()
 }
 
-/// Every call with all fields set, and sequences of calls that belong together.
+/// Returns the seed inputs: every call with all fields set, and sequences of related calls.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> = (0..5)
         .flat_map(api::examples)

@@ -1,4 +1,4 @@
-//! [`TARGETS`]: the functions that are fuzzed, with their first inputs.
+//! [`TARGETS`]: the functions that are fuzzed, with their seed inputs.
 
 use super::{bolt, etcd, json, requests};
 use crate::net::tls;
@@ -8,17 +8,17 @@ use kat_core::engine::segments;
 /// A function that is fuzzed.
 #[derive(Debug)]
 pub struct Target {
-    /// Its name.
+    /// The name by which the fuzzer selects the target.
     pub name: &'static str,
-    /// Takes any bytes, and panics when it finds an error.
+    /// Runs the target on arbitrary bytes, and panics if it finds a bug.
     pub run: fn(&[u8]),
-    /// Makes inputs from valid messages.
+    /// Builds the seed inputs from valid messages.
     pub(super) seeds: fn() -> Vec<Vec<u8>>,
-    /// Inputs that the fuzzer found, in hexadecimal, one a line.
+    /// Inputs that the fuzzer found earlier, in hexadecimal, one per line.
     found: &'static str,
 }
 
-/// All targets.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     Target {
         name: "requests",
@@ -82,13 +82,13 @@ pub const TARGETS: &[Target] = &[
     },
 ];
 
-/// A target by its name.
+/// Returns the fuzz target with this name, if any.
 pub fn find(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
 impl Target {
-    /// The inputs with which fuzzing begins: seeds, and what the fuzzer found earlier.
+    /// Returns the initial corpus: the seeds, and the inputs that the fuzzer found earlier.
     pub fn corpus(&self) -> Vec<Vec<u8>> {
         let lines = self.found.lines().filter(|line| !line.starts_with('#'));
         (self.seeds)().into_iter().chain(lines.map(bytes)).collect()

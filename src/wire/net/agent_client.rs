@@ -12,20 +12,20 @@ use super::client::{Client, LONG_BYTES_MAX, request};
 use super::respond::JSON;
 use super::tls::ClientTls;
 
-/// Sends requests over TLS.
+/// An HTTPS client for the JSON routes of other nodes' agents.
 pub struct AgentClient(Client);
 
 impl AgentClient {
-    /// A client that accepts the servers that these options accept.
+    /// Creates a client that verifies servers with these TLS settings.
     pub fn new(tls: ClientTls) -> AgentClient {
         AgentClient(Client::new(Some(tls), None))
     }
 
-    /// Sends a body to a route, or reads the route if there is no body. The whole response must
-    /// arrive within `patience`.
+    /// POSTs `body` to a route, or GETs the route if there is no body. The whole response must
+    /// arrive within the timeout `patience`.
     ///
     /// # Errors
-    /// The server cannot be reached, is refused, or does not answer.
+    /// The server is unreachable, fails TLS verification, or does not respond.
     pub async fn ask(
         &self,
         url: &str,

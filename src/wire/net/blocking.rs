@@ -13,8 +13,9 @@ pub async fn run_blocking<T: Send + 'static>(
     done.map_err(|error| Status::internal(format!("a blocking task failed: {error}")))
 }
 
-/// Runs several steps to their end. A handler is dropped at any `await` once its client has gone,
-/// so it needs this if half of its work is worse than none. The caller bounds the number of tasks.
+/// Runs `steps` to completion in a separate task. A handler is dropped at any `await` once its
+/// client disconnects, so use this if partial work is worse than none. The caller must bound the
+/// number of tasks.
 pub(crate) async fn run_to_end<T: Send + 'static>(
     steps: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<T, Status> {

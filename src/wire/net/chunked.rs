@@ -1,19 +1,20 @@
-//! [`Chunked`]: a writer that passes a file on in chunks, such as into the queue of a connection.
+//! [`Chunked`]: a writer that splits its output into chunks, such as for a connection's queue.
 
 use std::io::{self, Write};
 
 use bytes::{Bytes, BytesMut};
 
-/// Calls a function with each full chunk, and at a flush with the rest. A drop does not flush.
+/// A writer that calls a function with each full chunk, and on flush with the remainder. Dropping
+/// the writer does not flush.
 pub struct Chunked<F> {
-    /// The bytes that are not passed on yet.
+    /// The buffered bytes that have not been sent yet.
     pub(crate) chunk: BytesMut,
     chunk_bytes: usize,
     send: F,
 }
 
 impl<F: FnMut(Bytes) -> io::Result<()>> Chunked<F> {
-    /// Makes a writer for chunks of this size.
+    /// Creates a writer that passes chunks of up to `chunk_bytes` to `send`.
     pub fn new(chunk_bytes: usize, send: F) -> Chunked<F> {
         Chunked { chunk: BytesMut::new(), chunk_bytes, send }
     }

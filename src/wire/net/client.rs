@@ -1,9 +1,9 @@
 //! [`Client`]: sends HTTP requests to other members.
 //!
-//! A connection is used again after a response was read to its end, unless it was idle for
-//! longer than other members leave it open, or the response was a refusal. A refusal may come from
-//! the wrong server, at an address that the name no longer has: the next request resolves the name
-//! again.
+//! A connection is reused after its response was read to the end, unless it was idle for longer
+//! than other members keep it open, or the response had an error status. An error may come from the
+//! wrong server, at an address that the host name no longer has, so the next request resolves the
+//! name again.
 
 use std::error::Error;
 use std::io;
@@ -25,20 +25,20 @@ use super::tls::ClientTls;
 use super::version::is_kat;
 use kat_proto::report::causes;
 
-/// How long an unused connection is kept. etcd closes it after five seconds.
+/// How long an idle connection is kept. etcd closes idle connections after five seconds.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(3);
 
-/// Unused connections to one member.
+/// The maximum number of idle connections to one member.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// The largest response of most routes: a version, or why a message is refused. The server may be
-/// any that an unknown sender has named.
+/// The response size limit for most routes, which return a version or an error text. It is small
+/// because the server may be at any URL that an unknown sender has named.
 pub(crate) const SHORT_BYTES_MAX: usize = 16 << 10;
 
-/// The largest response that a member of this cluster may give: its members, the keys of a lease.
+/// The size limit for large responses from members, such as the member list or a lease's keys.
 pub(crate) const LONG_BYTES_MAX: usize = 100 << 20;
 
-/// Sends requests.
+/// A pooling HTTP client for the peer URLs of other members.
 pub(crate) struct Client {
     connector: Connector,
     pool: ArcSwap<Pool>,
@@ -68,7 +68,7 @@ impl Pool {
     }
 }
 
-/// A response that was read to its end.
+/// An HTTP response whose body was read completely.
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -82,14 +82,13 @@ impl Answer {
     }
 }
 
-/// A request without headers.
+/// Returns a request builder with this method and no headers.
 pub(crate) fn request(method: Method) -> Builder {
     Request::builder().method(method)
 }
 
 impl Client {
-    /// A client with these TLS options for `https`. Its connections come from the local
-    /// address, if there is one.
+    /// Creates a client that uses `tls` for `https` URLs, and `local` as its source address.
     pub(crate) fn new(tls: Option<ClientTls>, local: Option<IpAddr>) -> Client {
         let connector = Connector { tls, local };
         Client { pool: ArcSwap::new(Pool::new(connector.clone())), connector }
@@ -103,13 +102,13 @@ impl Client {
         old.closed().await;
     }
 
-    /// Becomes true when the present connections are to be given up. The reader of an endless
-    /// response holds it until it has moved to a new connection.
+    /// Returns a receiver that becomes true when the current connections must be replaced. The
+    /// reader of a long-lived stream holds the receiver until it has moved to a new connection.
     pub(crate) fn is_replaced(&self) -> watch::Receiver<bool> {
         self.pool.load().is_replaced.subscribe()
     }
 
-    /// Sends a request to a route of a member. The response must begin within `patience`.
+    /// Sends a request to a member's route. The response headers must arrive within `patience`.
     pub(crate) async fn send(
         &self,
         peer_url: &str,
@@ -119,7 +118,7 @@ impl Client {
         patience: Duration,
     ) -> io::Result<Response<Body>> {
         let page = page(peer_url, path).map_err(|why| of(&why))?;
-        // The name in the URL of a socket is not one of a host.
+        // The host part of a Unix socket URL is not a real host name.
         let is_socket = page.scheme_str().is_some_and(|scheme| scheme.starts_with("unix"));
         let request = if is_socket { request.header("host", "localhost") } else { request };
         let mut request = request.uri(page).body(body).map_err(|why| of(&why))?;
@@ -141,7 +140,7 @@ impl Client {
         Ok(response.map(Body::new))
     }
 
-    /// Sends a request and reads the response, which is short, all within `patience`.
+    /// Sends a request and reads a response of at most `SHORT_BYTES_MAX`, all within `patience`.
     pub(crate) async fn ask(
         &self,
         peer_url: &str,
@@ -164,7 +163,7 @@ impl Client {
     ) -> io::Result<Answer> {
         let began = tokio::time::Instant::now();
         let (head, body) = self.send(peer_url, path, request, body, patience).await?.into_parts();
-        // Not a deadline: the time for a snapshot is `Duration::MAX`, which no instant can hold.
+        // Not a deadline: a snapshot's timeout is `Duration::MAX`, which overflows an instant.
         let left = patience.saturating_sub(began.elapsed());
         let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;
         let body =
@@ -178,8 +177,8 @@ fn timed_out(what: &str, peer_url: &str, patience: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("timed out: {what} {peer_url} in {patience:?}"))
 }
 
-/// An error with all its reasons: the first says no more than that the client failed. Its kind
-/// is that of the system's error, if there is one.
+/// Flattens an error and its sources into one `io::Error`, because the outermost only says that the
+/// client failed. The kind is that of the underlying I/O error, if any.
 fn of(error: &(dyn Error + 'static)) -> io::Error {
     let (mut text, mut kind) = (error.to_string(), io::ErrorKind::Other);
     for why in causes(error).skip(1) {

@@ -19,13 +19,13 @@ use kat_proto::report::causes;
 /// The size limit of a response.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// The proof of a user's identity, apart from a certificate.
+/// The credentials with which a client authenticates, apart from its TLS certificate.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Login {
     /// No login.
     #[default]
     None,
-    /// A login, which yields a token.
+    /// A user and password, which are exchanged for an auth token.
     Password {
         /// The user's name.
         user: String,
@@ -36,7 +36,7 @@ pub enum Login {
     Token(String),
 }
 
-/// One client URL. It connects with its first call, on the runtime of that call.
+/// A gRPC connection to one client URL. It connects on its first call, on that call's runtime.
 pub struct Connection {
     /// The client URL.
     pub url: String,
@@ -47,12 +47,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Prepares the connection.
+    /// Creates the connection, without connecting yet.
     pub fn new(url: String, tls: Option<ClientTls>, login: Login) -> Connection {
         Connection { url, tls, login, channel: Mutex::default(), token: Mutex::default() }
     }
 
-    /// Makes a call, after a login if it needs one.
+    /// Makes a unary call within the timeout `limit`, and logs in first if necessary.
     pub async fn call<Q, A>(
         &self,
         method: &'static str,
@@ -73,7 +73,7 @@ impl Connection {
             }
             match self.log_in().await {
                 Ok(token) => self.send(method, request(message, token)).await,
-                // A login needs a quorum, and a voter. Authentication may be off, though.
+                // A login needs a quorum and a voter. Authentication may be off, so try anyway.
                 Err(why) if lacks_quorum(&why) || is(&why, refusals::NOT_FOR_LEARNER) => {
                     let outcome = self.send(method, request(message, None)).await;
                     outcome.map_err(|refused| if is_denied(&refused) { why } else { refused })
@@ -88,7 +88,7 @@ impl Connection {
         })
     }
 
-    /// Makes a call with a streamed response, right after another call has logged in.
+    /// Makes a server-streaming call. It does not log in, so another call must just have done so.
     pub async fn stream<Q, A>(
         &self,
         method: &'static str,
@@ -107,14 +107,14 @@ impl Connection {
         Ok(response.await?.into_inner())
     }
 
-    /// Uses the token of another member of the cluster, unless this one has its own.
+    /// Copies the auth token from a connection to another member, unless this connection has one.
     pub fn share_token(&self, other: &Connection) {
         let token = other.token.lock().clone();
         let mut own = self.token.lock();
         *own = own.take().or(token);
     }
 
-    /// Returns the token of the user, if the member needs one.
+    /// Logs in and returns the auth token; `None` without credentials, or if authentication is off.
     pub async fn log_in(&self) -> Result<Option<String>, Status> {
         let (name, password) = match &self.login {
             Login::None => return Ok(None),
@@ -122,8 +122,8 @@ impl Connection {
             Login::Password { user, password } => (user.clone(), password.clone()),
         };
         let mut login = Request::new(AuthenticateRequest { name, password });
-        // Without a raft leader the member refuses at once, and does not wait for one.
-        // The login of a command is left out of `top`.
+        // With `hasleader`, a member without a raft leader fails at once instead of waiting. With
+        // `kat-command`, the login is left out of `top`.
         for name in ["hasleader", "kat-command"] {
             login.metadata_mut().insert(name, tonic::metadata::MetadataValue::from_static("true"));
         }
@@ -178,22 +178,22 @@ fn is(why: &Status, refusal: refusals::Refusal) -> bool {
     why.message() == refusal.text()
 }
 
-/// Whether a token has expired, or is older than a change of the users.
+/// Whether an error means that the auth token has expired, or predates a change of users or roles.
 fn is_stale(why: &Status) -> bool {
     why.code() == Code::Unauthenticated || is(why, refusals::AUTH_OLD_REVISION)
 }
 
-/// Tells whether the member has no raft leader.
+/// Whether an error means that the member has no raft leader.
 pub fn lacks_quorum(why: &Status) -> bool {
     is(why, refusals::NO_LEADER)
 }
 
-/// Tells whether the member does not accept the user, or its token or password.
+/// Whether an error means that authentication failed: a wrong user or password, or a stale token.
 pub fn is_unidentified(why: &Status) -> bool {
     is_stale(why) || is(why, refusals::AUTH_FAILED)
 }
 
-/// Tells whether the member refuses a call because of the user who makes it.
+/// Whether an error means that the caller failed authentication or lacks permission.
 pub fn is_denied(why: &Status) -> bool {
     why.code() == Code::PermissionDenied
         || is_unidentified(why)

@@ -6,10 +6,10 @@
 //!             agent_client ── client ─┘
 //! ```
 //!
-//! `outside.rs` reaches servers that are no members, and is the only user of `proxy.rs`.
+//! `outside.rs` reaches servers outside the cluster, and is the only user of `proxy.rs`.
 //! `respond.rs` builds HTTP responses, and `version.rs` has the versions that a member announces.
 //! `blocking.rs` moves long computations off a connection's thread. `forwarder/` reaches the
-//! members behind a proxy, and `chunked.rs` splits a file that is being written.
+//! members behind a proxy, and `chunked.rs` splits a writer's output into chunks.
 
 pub(crate) mod agent_client;
 pub mod blocking;

@@ -1,4 +1,4 @@
-//! [`Outside`]: sends HTTP requests to a server that is no member, such as an object store.
+//! [`Outside`]: sends HTTP requests to a server outside the cluster, such as an object store.
 //!
 //! Unlike the client for members, it uses proxies, and limits the time without progress instead
 //! of the time of a request. Progress is a read or a write on the socket.
@@ -31,36 +31,36 @@ use super::proxy::{Origin, Proxies, Proxy};
 use super::tls::{BadTls, ClientTls};
 use kat_proto::report::causes;
 
-/// The most bytes that the kernel takes before it can send them. By default it takes megabytes,
-/// whose transfer over a thin uplink would look like silence.
+/// The limit of unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). By default the kernel buffers
+/// megabytes, and sending those over a slow uplink would look like a stalled connection.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// The time for which a connection may stand still while parallel ones fill the link.
+/// How long a connection may make no progress while parallel connections saturate the link.
 const STARVED_MAX: Duration = Duration::from_secs(60);
 
 /// The `User-Agent`. Firewalls refuse requests without one.
 const AGENT: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
 
-/// A client for absolute URLs.
+/// An HTTP client for servers outside the cluster, with support for proxies.
 pub struct Outside {
     tls: Result<ClientTls, BadTls>,
     proxies: Proxies,
-    /// The last progress of any connection.
+    /// The time of the last read or write on any connection.
     moved: Arc<Mutex<Instant>>,
-    /// A connection leaves this list after [`IDLE_MAX`].
+    /// The pool of idle connections. A connection is dropped after [`IDLE_MAX`].
     idle: Mutex<Vec<(Origin, Progress, Connection)>>,
 }
 
-/// The reason for which a request has no response.
+/// The reason why a request got no response.
 #[derive(Debug)]
 pub enum Failure {
-    /// The server is silent.
+    /// The connection made no progress within the timeout.
     TimedOut(String),
-    /// There is no connection, or it has ended early.
+    /// The connection could not be opened, or ended early.
     Broken(String),
-    /// The handshake was refused by either side, or the CAs cannot be read.
+    /// Either side rejected the TLS handshake, or the CAs cannot be read.
     Tls(String),
-    /// The proxy refuses, or its variable is invalid.
+    /// The proxy rejected the request, or its environment variable is invalid.
     Proxy(String),
     /// The URL or the response is not HTTP.
     Invalid(String),
@@ -72,7 +72,7 @@ struct Connection {
     _task: AbortOnDropHandle<hyper::Result<()>>,
 }
 
-/// The last progress of one connection, and of any.
+/// The times of the last read or write: on this connection, and on any connection.
 #[derive(Clone)]
 struct Progress([Arc<Mutex<Instant>>; 2]);
 
@@ -117,7 +117,7 @@ impl Outside {
             Ok(Response::from_parts(head, body.map_err(|why| failure(&why))?))
         };
         let response = progress.limit(&server, timeout, exchange).await?;
-        // A refusal may come from an address that the name no longer has.
+        // An error response may come from an address that the host name no longer resolves to.
         if response.status().is_success() {
             self.idle.lock().push((server, progress, connection));
         }
@@ -168,7 +168,7 @@ impl Outside {
             return Ok(io);
         }
         let tls = self.tls.as_ref().map_err(|why| Failure::Tls(why.to_string()))?;
-        // A certificate has an address without its interface.
+        // Certificates list an IPv6 address without its interface.
         match tls.connect(io, origin.host.split('%').next().unwrap_or_default()).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(why) if why.kind() == io::ErrorKind::InvalidData => {
@@ -193,8 +193,8 @@ impl Connection {
     }
 }
 
-/// Asks a proxy for a connection. The tunnel of hyper-util hides the status, which tells a
-/// refusal from a server that the proxy cannot reach.
+/// Opens a tunnel through a proxy with `CONNECT`. hyper-util's tunnel hides the HTTP status, which
+/// distinguishes a rejection by the proxy from a server that the proxy cannot reach.
 async fn tunnel(io: Box<dyn AnyIo>, proxy: &Proxy, to: &Origin) -> Result<Box<dyn AnyIo>, Failure> {
     let Origin { host, port, .. } = to;
     let to = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
@@ -232,7 +232,7 @@ impl Progress {
         self.0.iter().for_each(|moved| *moved.lock() = Instant::now());
     }
 
-    /// Runs the work until it ends or stands still.
+    /// Runs `work`, and fails it if the connection makes no progress for too long.
     async fn limit<T>(
         &self,
         server: &Origin,

@@ -1,7 +1,7 @@
-//! [`Proxies`]: chooses the HTTP proxy for a server that is no member, by the usual variables.
+//! [`Proxies`]: chooses the HTTP proxy for a server outside the cluster, by the usual variables.
 //!
-//! An invalid variable is an error, not a direct connection. No error has its value, which may
-//! hold a password.
+//! An invalid variable is an error, not a direct connection. Errors never include the variable's
+//! value, which may hold a password.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use http::{HeaderValue, Uri};
 
 use super::connector::host_and_port;
 
-/// The other names of this machine, and the addresses of metadata services and container agents.
+/// The hosts that never use a proxy: this machine, metadata services and container agents.
 const ALWAYS_DIRECT: &str =
     "localhost,127.0.0.0/8,0.0.0.0,::1,169.254.0.0/16,fe80::/10,fd00:ec2::/32";
 
@@ -79,7 +79,8 @@ impl Origin {
         Some(Origin { is_secure, host: host.to_lowercase(), port })
     }
 
-    /// Matches `*`, a network, or an address or a domain with an optional port.
+    /// Whether this origin matches a `NO_PROXY` pattern: `*`, a network, or an address or domain
+    /// with an optional port.
     fn matches(&self, pattern: &str) -> bool {
         let bare = pattern.strip_suffix(&format!(":{}", self.port));
         let bare = bare.filter(|_| pattern.parse::<IpAddr>().is_err()).unwrap_or(pattern);

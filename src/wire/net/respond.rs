@@ -16,14 +16,14 @@ pub(crate) fn not_found() -> Response {
     refuse(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// The response to other methods than GET.
+/// Returns the 405 response of a route that allows only GET.
 pub(crate) fn not_allowed() -> Response {
     let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-/// An error, as a line of plain text. Browsers are told not to interpret it.
+/// Builds an error response with one line of plain text, and the header `nosniff` for browsers.
 pub(crate) fn refuse(status: StatusCode, text: &str) -> Response {
     let mut response = respond(status, PLAIN, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
@@ -31,7 +31,7 @@ pub(crate) fn refuse(status: StatusCode, text: &str) -> Response {
     response
 }
 
-/// A response with this content.
+/// Builds a response with this status, content type and body.
 pub(crate) fn respond(
     status: StatusCode,
     content_type: &'static str,

@@ -11,7 +11,7 @@ pub const ETCD_VERSION: &str = "3.7.5";
 /// log entries.
 pub(crate) const KAT: HeaderName = HeaderName::from_static("x-kat-version");
 
-/// Tells whether the sender of these headers runs kat.
+/// Whether the sender of these headers runs kat.
 pub(crate) fn is_kat(headers: &HeaderMap) -> bool {
     headers.contains_key(KAT)
 }
@@ -24,7 +24,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The version of this server.
+    /// The etcd version that this server implements.
     pub const OWN: Version = Version { major: 3, minor: 7 };
 
     /// Reads `major.minor` or `major.minor.patch`; the patch does not matter.

@@ -11,7 +11,7 @@ use super::metrics::Metrics;
 use super::outgoing::SILENCE_MAX;
 use kat_proto::ids::MemberId;
 
-/// How often the reason is logged for which a member cannot be reached.
+/// The minimum interval between warnings about an unreachable member.
 const LOG_EVERY: Duration = Duration::from_secs(30);
 
 /// The state of the connections to a member.
@@ -20,55 +20,56 @@ const LOG_EVERY: Duration = Duration::from_secs(30);
 /// or cannot be opened does.
 pub(super) struct Activity {
     metrics: Arc<Metrics>,
-    /// The ids of this member and of the other one.
+    /// The IDs of this member and of the peer, as metric labels.
     ids: [String; 2],
     state: Mutex<State>,
-    /// When the member last opened its stream to this one.
+    /// When the peer last opened its message stream to this member.
     called: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct State {
     since: Option<Instant>,
-    /// When the member was last connected, if it is not.
+    /// When the connection to the peer was lost; `None` while connected, or if it never was.
     lost: Option<Instant>,
     logged: Option<Instant>,
-    /// When it was last logged that the member is of another cluster.
+    /// When a cluster ID mismatch with the peer was last logged.
     mismatch_logged: Option<Instant>,
 }
 
 impl Activity {
-    /// Nothing is known of the member yet.
+    /// Creates the state for a peer that is not connected yet.
     pub(super) fn new(metrics: Arc<Metrics>, local: MemberId, member: MemberId) -> Activity {
         let ids = [local.to_string(), member.to_string()];
         metrics.active.with_label_values(&ids).set(0);
         Activity { metrics, ids, state: Mutex::default(), called: Mutex::default() }
     }
 
-    /// Since when the member is connected.
+    /// Returns since when the peer is connected; `None` if it is not.
     pub(super) fn since(&self) -> Option<Instant> {
         self.state.lock().since
     }
 
-    /// The same, counted from the member's own call if that came shortly before, as in etcd. A new
-    /// member can be ready before this one has repeated its attempt to connect.
+    /// Returns since when the peer is connected, counted from the peer's own connection to this
+    /// member if that came shortly before, as in etcd. A new member can be ready before this member
+    /// has retried its connection.
     pub(super) fn since_either(&self) -> Option<Instant> {
         let since = self.since()?;
         let called = self.called.lock().filter(|called| since < *called + SILENCE_MAX);
         Some(called.map_or(since, |called| called.min(since)))
     }
 
-    /// The member has opened its stream to this one.
+    /// Records that the peer has opened its message stream to this member.
     pub(super) fn on_called(&self) {
         *self.called.lock() = Some(Instant::now());
     }
 
-    /// Since when the member is no longer connected; `None` if it is, or never was.
+    /// Returns when the peer's connection was lost; `None` if it is connected, or never was.
     pub(super) fn lost(&self) -> Option<Instant> {
         self.state.lock().lost
     }
 
-    /// A connection was opened.
+    /// Records that a connection to the peer was opened, which marks the peer as active.
     pub(super) fn connected(&self) {
         let mut state = self.state.lock();
         if state.since.is_none() {
@@ -79,8 +80,8 @@ impl Activity {
         }
     }
 
-    /// Logs that a stream was opened, in etcd's words: the entry point of Bitnami's image waits for
-    /// them.
+    /// Logs that a stream was opened, with etcd's message: the entry point script of Bitnami's
+    /// image waits for that message.
     pub(super) fn log_stream(&self, side: &str, channel: Channel) {
         let [local, remote] = &self.ids;
         tracing::info!(
@@ -92,8 +93,8 @@ impl Activity {
         );
     }
 
-    /// Logs that another cluster answers at the member's URL. That script matches the field `error`
-    /// exactly.
+    /// Logs that another cluster answers at the peer's URL. The entry point script of Bitnami's
+    /// image matches the field `error` exactly.
     pub(super) fn other_cluster(&self) {
         let mut state = self.state.lock();
         if state.mismatch_logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
@@ -104,7 +105,7 @@ impl Activity {
         }
     }
 
-    /// A connection broke, or could not be opened.
+    /// Records that a connection broke or could not be opened, which marks the peer as inactive.
     pub(super) fn failed(&self, error: &str) {
         let mut state = self.state.lock();
         let was_active = state.since.take().is_some();

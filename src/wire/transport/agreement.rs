@@ -1,8 +1,8 @@
-//! Compares the members, the leases and the users of two members, which HashKV omits.
+//! Compares the member lists, leases and users of two members, which HashKV omits.
 //!
-//! They have no revision to be compared at. So this member reads its own before and after it asks
-//! the other, which must have caught up in between, and compares only what has not changed. A
-//! difference counts if several rounds find it.
+//! This state has no revision to compare it at. So this member reads its own state before and after
+//! it queries the other member, which must have caught up in between, and compares only the parts
+//! that have not changed. A difference counts only if several rounds find it.
 //!
 //! | the other member | members | leases | users and roles |
 //! |---|---|---|---|
@@ -35,17 +35,17 @@ use kat_proto::ids::{LeaseId, LogIndex, MemberId};
 /// The route on which a member reports its [`Summary`].
 pub(super) const SUMMARY: &str = "/kat/migration/summary";
 
-/// The rounds that must find a difference, and the pause between them.
+/// The number of rounds that must all find a difference, and the pause between rounds.
 const ROUNDS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(1);
-/// The time for a member to catch up and report its summary.
+/// The timeout for a member to catch up and report its summary.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// The time for a follower to apply what this member has.
+/// The delay that lets a follower apply the entries that this member has applied.
 const LAG: Duration = Duration::from_millis(250);
-/// The leases that a stock member is asked for in one comparison; each takes a request.
+/// The most leases that one comparison queries on a stock etcd member; each costs a request.
 const SAMPLE_MAX: usize = 64;
 
-/// The state of a member, apart from its keys.
+/// A member's state apart from its keys: the member list, the leases, and users and roles.
 #[derive(Clone, PartialEq, Message)]
 struct Summary {
     #[prost(message, repeated, tag = "1")]
@@ -63,16 +63,16 @@ struct Summary {
 #[derive(Default)]
 struct Seen {
     members: Vec<Member>,
-    /// `None` for a lease that it does not have.
+    /// The granted TTL of each compared lease; `None` if the other member lacks the lease.
     leases: BTreeMap<i64, Option<i64>>,
     auth_revision: Option<u64>,
     auth_checksum: Option<u32>,
 }
 
-/// A part in which two members differ.
+/// A difference between the member lists, leases or auth state of two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
-    /// Only one of them lists this member.
+    /// Only one of the two members has this ID in its member list.
     Member(MemberId),
     Role(MemberId),
     PeerUrls(MemberId),
@@ -131,7 +131,8 @@ impl Summary {
     }
 }
 
-/// Returns the parts that another member has otherwise, and that have not changed on this one.
+/// Returns the parts in which the other member's state (`seen`) differs from this member's,
+/// ignoring parts that changed locally between `before` and `after`.
 fn differences(before: &Summary, seen: &Seen, after: &Summary) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
     if before.members == after.members {
@@ -165,7 +166,8 @@ fn differences(before: &Summary, seen: &Seen, after: &Summary) -> BTreeSet<Diffe
 }
 
 impl Transport {
-    /// Compares the state of another member with that of this one, and returns a difference.
+    /// Compares another member's member list, leases and users with this member's. Returns the
+    /// first lasting difference, if any.
     ///
     /// # Errors
     /// The other member does not answer, or is not known to have caught up.
@@ -231,7 +233,8 @@ impl Transport {
         })
     }
 
-    /// Asks a stock member that leads, or is known to have the entries up to `applied`.
+    /// Queries the state of a stock etcd member. Fails unless that member is the leader, or is
+    /// known to have the entries up to `applied`.
     async fn ask_stock(
         &self,
         replica: &Replica,
@@ -253,7 +256,7 @@ impl Transport {
         let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
         let mut seen = Seen { members: list.members, auth_revision, ..Seen::default() };
         for lease in leases {
-            // A follower of a newer release refuses to report on a lease that it has.
+            // A follower of a newer etcd release refuses to report a lease that it has.
             if let Ok(found) = self.lease_time_to_live(id, LeaseId(lease), false).await {
                 seen.leases.insert(lease, found.map(|it| it.granted_ttl));
             }
@@ -266,8 +269,8 @@ fn lags() -> Status {
     Status::unavailable("it is not known to have caught up")
 }
 
-/// Returns the leases that a stock member is asked for: those in doubt, or else a sample that
-/// moves with the log.
+/// Returns the IDs of the leases to query on a stock member: those that differed in the last round,
+/// or else a sample that rotates with the applied index.
 fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Vec<i64> {
     if !doubts.is_empty() {
         let lease = |it: &Difference| if let Difference::Lease(id) = it { Some(*id) } else { None };
@@ -284,8 +287,8 @@ fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Ve
         .collect()
 }
 
-/// Reads the auth revision in the metrics of a stock member that has applied an entry. A client
-/// URL such as `localhost` may lead to another server, so the metrics must name the member.
+/// Reads the auth revision from a stock member's metrics, if that member has reached `applied`. A
+/// client URL such as `localhost` may lead to another server, so the metrics must name the member.
 fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> {
     let number = |name: &str| {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;

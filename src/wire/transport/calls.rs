@@ -1,5 +1,5 @@
-//! Calls to other members: what only the raft leader can do, and what a member wants to know
-//! of others before it joins them.
+//! Calls to other members: requests that only the raft leader can serve, and the queries that a
+//! member makes before it joins.
 //!
 //! Each call is made once, at the first peer URL that answers. An error of the kind
 //! `Unavailable` means that the caller may try again, perhaps with another leader.
@@ -35,30 +35,31 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use kat_upkeep::Responder;
 
-/// How long a call may take.
+/// The timeout of a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Renewals of leases that are under way at a time. Each call takes a connection, and the
-/// engines panic if no file descriptor is left. Further calls wait.
+/// Limits the concurrent lease renewals forwarded to the leader; further calls wait. Each call uses
+/// a connection, and the storage engines panic if no file descriptor is left.
 static RENEWALS: Semaphore = Semaphore::const_new(64);
 
-/// The same for other calls of clients. The leader's store may take long for them, and no
-/// renewal waits behind them.
+/// Limits the other concurrent client calls forwarded to the leader. They can be slow, so they have
+/// their own limit, and no lease renewal waits for them.
 static CLIENT_CALLS: Semaphore = Semaphore::const_new(32);
 
-/// How long a member may read its whole store.
+/// The timeout of a HashKV call, in which a member reads its whole store.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The versions that a member tells.
+/// The versions that a member reports on `/version`.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 pub struct Versions {
-    /// Of the member itself.
+    /// The etcd version of the member itself.
     #[serde(rename = "etcdserver")]
     pub server: String,
-    /// Of the cluster, in the form that stock etcd does not join.
+    /// The cluster version. Outside the compatible phase, kat prefixes it with `kat ` so that stock
+    /// etcd cannot join.
     #[serde(rename = "etcdcluster")]
     pub cluster: String,
-    /// The newest format of entries and rows that the member knows. Stock etcd has none.
+    /// The newest storage format of entries and rows that the member supports; `None` for etcd.
     #[serde(rename = "katformat")]
     pub format: Option<u32>,
 }
@@ -73,19 +74,19 @@ impl From<Versions> for Program {
     }
 }
 
-/// The members of a cluster, as one of them lists them.
+/// A cluster's member list, as one member reports it.
 #[derive(Clone, Debug)]
 pub struct MemberList {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its members.
+    /// The cluster's members.
     pub members: Vec<pb::Member>,
-    /// The last entry of the log that the list includes. A member that is behind has an older list
-    /// than the others. It is 0 if the member runs a version of kat that does not tell it.
+    /// The index of the last log entry that the list reflects, which is lower on a lagging member.
+    /// It is 0 if the member's version of kat does not report it.
     pub applied: LogIndex,
 }
 
-/// The checksum of a store, as members exchange it. Other fields are not needed.
+/// The JSON response of `/members/hashkv`, without the fields that kat does not need.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Hash {
@@ -95,14 +96,14 @@ pub(super) struct Hash {
     pub(super) hash_revision: i64,
 }
 
-/// The header of a checksum.
+/// The header of a `/members/hashkv` response.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct HashHeader {
     pub(super) revision: i64,
 }
 
-/// What a checksum is asked for.
+/// The JSON request of `/members/hashkv`: the revision to hash the store at.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct HashRequest {
@@ -110,7 +111,7 @@ pub(super) struct HashRequest {
 }
 
 impl Transport {
-    /// Lets the raft leader renew a lease: its TTL, or 0 if there is no such lease.
+    /// Renews a lease on the raft leader. Returns its TTL in seconds, or 0 if it does not exist.
     ///
     /// # Errors
     /// The member does not answer, or does not lead.
@@ -150,8 +151,8 @@ impl Transport {
         decode_lease(&answer, |it: InternalResponse| it.time_to_live.filter(|it| it.id == id.0))
     }
 
-    /// Lets the raft leader promote a learner, on behalf of the client with this token, and
-    /// returns the members.
+    /// Asks the raft leader to promote a learner, on behalf of the client with this auth token.
+    /// Returns the new member list.
     ///
     /// # Errors
     /// The member does not answer, does not lead, or refuses.
@@ -182,10 +183,10 @@ impl Transport {
         }
     }
 
-    /// The members that the first of these URLs lists that answers.
+    /// Fetches the member list from the first of these peer URLs that responds.
     ///
     /// # Errors
-    /// None answers. If one does that runs stock etcd, the code is `FailedPrecondition`.
+    /// No URL responds. If the responding member runs stock etcd, the code is `FailedPrecondition`.
     pub async fn members(&self, urls: &[String]) -> Result<MemberList, Status> {
         match self.members_and_program(urls).await? {
             (_, Program::Stock(_)) => Err(Status::failed_precondition("it runs stock etcd")),
@@ -193,10 +194,11 @@ impl Transport {
         }
     }
 
-    /// Returns the members that the first of these URLs lists that answers, and its program.
+    /// Fetches the member list from the first of these peer URLs that responds, and whether that
+    /// member runs kat or stock etcd.
     ///
     /// # Errors
-    /// None answers.
+    /// No URL responds.
     #[doc(hidden)]
     pub async fn members_and_program(
         &self,
@@ -211,16 +213,17 @@ impl Transport {
         Ok((MemberList { cluster, members, applied }, program))
     }
 
-    /// The versions that the first of these URLs tells that answers.
+    /// Fetches `/version` from the first of these peer URLs that responds.
     ///
     /// # Errors
-    /// None answers.
+    /// No URL responds.
     pub async fn version(&self, urls: &[String]) -> Result<Versions, Status> {
         let answer = self.get(urls, "/version").await?;
         serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))
     }
 
-    /// Reads a route of the program that runs a member; `None` if it has no such route.
+    /// Sends a GET request to `path` on a member's peer port, and returns the body; `None` if the
+    /// member has no such route.
     ///
     /// # Errors
     /// The member does not answer, or refuses.
@@ -234,11 +237,12 @@ impl Transport {
         }
     }
 
-    /// The checksum, at a revision, of the store of the member with these URLs. It refuses if
-    /// it is of another cluster, which may have the address of a former member.
+    /// Fetches the HashKV at `revision` from the member with these peer URLs. A member of another
+    /// cluster, which may have the address of a former member, rejects the request.
     ///
     /// # Errors
-    /// The member does not answer, refuses, has not come so far, or has compacted the revision.
+    /// The member does not respond, rejects the request, has not reached the revision, or has
+    /// compacted it.
     pub async fn hash_kv(
         &self,
         cluster: ClusterId,
@@ -275,8 +279,9 @@ impl Transport {
         })
     }
 
-    /// Makes a call for a client when it has its turn. A task waits for the turn and holds it: the
-    /// caller is not polled while its client reads no answers.
+    /// POSTs a client's call to a member once a permit of `turns` is free. A separate task waits
+    /// for the permit and holds it, because the caller is not polled while its client reads no
+    /// responses.
     async fn post(
         &self,
         to: MemberId,
@@ -299,7 +304,7 @@ impl Transport {
         if answer.status == StatusCode::OK { Ok(answer) } else { Err(unavailable(&answer)) }
     }
 
-    /// Sends a request to one URL after the other until one answers.
+    /// Tries a request on each URL in turn, and returns the first response.
     async fn ask(
         &self,
         urls: &[String],
@@ -320,16 +325,16 @@ impl Transport {
     }
 }
 
-/// Resolves the host of a URL, so that the next connection need not wait for the name server. That
-/// connection reports a failure.
+/// Resolves a URL's host in advance, so that the next connection need not wait for the name server.
+/// Errors are ignored, because that connection reports them.
 async fn resolve_ahead(url: &str) {
     if let Some((host, port)) = page(url, "/").ok().as_ref().and_then(host_and_port) {
         resolver::SYSTEM.resolve(&host, port).await.ok();
     }
 }
 
-/// Decodes the leader's response about a lease; `None` if the lease does not exist. A client gives
-/// such a lease up, so the response of another server at that URL, such as a proxy, is an error.
+/// Decodes the leader's response about a lease; `None` if the lease does not exist. A client
+/// abandons such a lease, so a 404 from another server at that URL, such as a proxy, is an error.
 fn decode_lease<M: Message + Default, T>(
     answer: &Answer,
     select: impl FnOnce(M) -> Option<T>,

@@ -1,4 +1,4 @@
-//! The form of messages on the two streams between members. It is etcd's.
+//! The encoding of raft messages on the two streams between members, which matches etcd's.
 //!
 //! ```text
 //! message stream   length · message
@@ -7,9 +7,9 @@
 //!                  2 · length · message                                 any message
 //! ```
 //!
-//! The first number on the append stream is one byte, all others are eight bytes, the
-//! highest first. Form 1 is for an append that begins where the last one on the same stream
-//! ended, in the same term: both sides know the rest of its fields.
+//! The first number on the append stream is one byte; all other numbers are eight bytes,
+//! big-endian. Form 1 is for an append that begins where the previous append on the stream ended,
+//! in the same term: both sides can derive its other fields.
 
 use std::io;
 
@@ -19,27 +19,27 @@ use super::input::Input;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Entry, Message, MessageType};
 
-/// The largest message; etcd's number. Memory is taken as its bytes arrive.
+/// The size limit of a raft message, as in etcd. Memory is allocated only as its bytes arrive.
 const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 
-/// What an entry takes in memory beside its bytes, at least.
+/// The minimum memory overhead of a decoded entry, in bytes, besides its data.
 pub(super) const ENTRY_BYTES: u64 = 128;
 
 const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const MESSAGE: u8 = 2;
 
-/// A stream of messages from one member to another.
+/// One of the two streams of raft messages from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Channel {
-    /// For small messages: heartbeats, votes, acknowledgements.
+    /// The stream for small messages: heartbeats, votes, acknowledgements.
     Messages,
-    /// For large ones: appends and proposals. The others never wait behind them.
+    /// The stream for large messages: appends and proposals. Small messages never wait for them.
     Appends,
 }
 
 impl Channel {
-    /// Its name in the path of a stream.
+    /// Returns the stream's name in its URL path.
     pub(super) fn name(self) -> &'static str {
         match self {
             Channel::Messages => "message",
@@ -48,7 +48,7 @@ impl Channel {
     }
 }
 
-/// Where an append on the append stream begins, if it follows the last one.
+/// The term and index at which the previous message on the append stream ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Place {
     term: u64,
@@ -61,7 +61,8 @@ impl Place {
         Place { term: message.term, index }
     }
 
-    /// Whether an append begins here. Only appends: a proposal has no term and no index.
+    /// Whether `message` is an append that continues from this position. A proposal never does: it
+    /// has no term and no index.
     fn precedes(self, message: &Message) -> bool {
         message.r#type() == MessageType::MsgAppend
             && message.log_term == message.term
@@ -69,24 +70,24 @@ impl Place {
     }
 }
 
-/// Whether a message only says that the connection works. raft's have a sender.
+/// Whether a message is a stream keep-alive. Unlike raft's heartbeats, it has no sender.
 fn is_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from == 0 && message.to == 0
 }
 
-/// Writes messages for one connection.
+/// Encodes the raft messages of one stream connection.
 pub(super) struct Encoder {
     channel: Channel,
     last: Place,
 }
 
 impl Encoder {
-    /// For a new connection.
+    /// Creates an encoder for a new connection.
     pub(super) fn new(channel: Channel) -> Encoder {
         Encoder { channel, last: Place::default() }
     }
 
-    /// Writes a sign of life.
+    /// Writes a keep-alive, which the receiver does not pass to raft.
     pub(super) fn write_heartbeat(&self, out: &mut BytesMut) {
         match self.channel {
             Channel::Messages => {
@@ -115,7 +116,7 @@ impl Encoder {
     }
 }
 
-/// Writes a message behind its length.
+/// Writes a protobuf message, prefixed with its length in eight bytes.
 pub(super) fn put(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(size_of::<u64>() + length);
@@ -123,7 +124,7 @@ pub(super) fn put(message: &impl prost::Message, out: &mut BytesMut) {
     message.encode(out).expect("a buffer in memory grows");
 }
 
-/// Reads the messages of one connection.
+/// Decodes the raft messages of one stream connection.
 pub(super) struct Decoder {
     channel: Channel,
     input: Input,
@@ -133,15 +134,15 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    /// For a new connection from one member to another.
+    /// Creates a decoder for a new connection that carries messages from `from` to `to`.
     pub(super) fn new(channel: Channel, input: Input, from: MemberId, to: MemberId) -> Decoder {
         Decoder { channel, input, from, to, last: Place::default() }
     }
 
-    /// The next message, and how many bytes it took.
+    /// Reads the next raft message, skipping keep-alives. Returns it with its size in bytes.
     ///
     /// # Errors
-    /// The stream ends, is silent, or makes no sense.
+    /// The stream ends, times out, or is malformed.
     pub(super) async fn next(&mut self) -> io::Result<(Message, usize)> {
         loop {
             let kind = match self.channel {
@@ -161,7 +162,7 @@ impl Decoder {
         }
     }
 
-    /// An append that follows the last one.
+    /// Reads an append in the short form 1, which continues the previous append.
     async fn entries(&mut self) -> io::Result<(Message, usize)> {
         let count = self.input.take_number().await?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -188,10 +189,10 @@ impl Decoder {
     }
 }
 
-/// Reads a message behind its length, and returns both.
+/// Reads a length-prefixed protobuf message, and returns it with its length in bytes.
 ///
 /// # Errors
-/// It is larger than `bytes_max`, or no such message.
+/// The message is larger than `bytes_max`, or malformed.
 pub(super) async fn take_message<M: prost::Message + Default>(
     input: &mut Input,
     bytes_max: u64,
@@ -315,7 +316,7 @@ mod tests {
             error(Channel::Appends, &[&[2], &long[..]].concat()).await,
             io::ErrorKind::InvalidData
         );
-        // As many entries as there are numbers, without a byte in any.
+        // An append that declares `u64::MAX` entries, all of them empty.
         let entries = [&[1], &long[..], &[0; 4000][..]].concat();
         assert_eq!(error(Channel::Appends, &entries).await, io::ErrorKind::UnexpectedEof);
     }

@@ -29,26 +29,26 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
-/// The route on which the leader finishes the migration for another member.
+/// The route on which another member asks the leader to finish the migration.
 pub(super) const FINISH: &str = "/kat/migration/finish";
-/// The route on which a member closes its way back.
+/// The route that makes a member record durably that it may not go back to etcd.
 pub(super) const CLOSE: &str = "/kat/migration/close";
-/// The route on which a member reports whether its way back is open.
+/// The route on which a member reports whether it can still go back to etcd.
 pub(super) const WAY_BACK: &str = "/kat/migration/way-back";
 
-/// The time for all steps, in which each member reads its whole store.
+/// The timeout for all steps of finishing, in which each member reads its whole store.
 const FINISH_WITHIN: Duration = Duration::from_secs(180);
-/// The time for a member to write one row.
+/// The timeout for a member to record that it may not go back to etcd, which writes one row.
 const CLOSE_WITHIN: Duration = Duration::from_secs(10);
-/// The time for a member that lags to reach the revision that is compared, and for this one to
-/// apply the last entry.
+/// How long a lagging member has to reach the compared revision, and this member to apply the entry
+/// that finishes the migration.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
-/// The time for a member to report on its way back.
+/// The timeout for a member to report whether it can still go back to etcd.
 const REPORT_WITHIN: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 impl Transport {
-    /// Has the leader finish the migration, and returns when this member has applied that.
+    /// Asks the leader to finish the migration, and waits until this member has applied that.
     ///
     /// # Errors
     /// `FailedPrecondition` if a member prevents it, and `Unavailable` if the call may succeed
@@ -72,7 +72,7 @@ impl Transport {
         describe_ways_back(&members.iter().zip(answers).collect::<Vec<_>>())
     }
 
-    /// Asks another member of kat whether it can still go back to etcd.
+    /// Asks another kat member whether it can still go back to etcd; `None` if it does not answer.
     #[doc(hidden)]
     pub async fn is_way_back_open(&self, id: MemberId) -> Option<bool> {
         let answer = timeout(REPORT_WITHIN, self.post_own(id, WAY_BACK, REPORT_WITHIN));
@@ -82,7 +82,7 @@ impl Transport {
     async fn finish_through_leader(&self, local: &Local) -> Result<(), Status> {
         let leader = local.replica.status().leader;
         let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
-        // Before anything is sent to the leader, which may be stock etcd.
+        // Check before anything is sent to the leader, which may be stock etcd.
         self.check_programs(local).await?;
         match leader == local.id() {
             true => self.finish_as_leader(local).await?,
@@ -107,9 +107,9 @@ impl Transport {
         self.compare_stores(local, &others).await?;
         self.compare_states(&others).await?;
         let (this, replica) = (self.clone(), replica.clone());
-        // Half of these steps would close some ways back, and leave the migration unfinished.
+        // A cancellation would leave the migration unfinished, and some members unable to go back.
         run_to_end(async move {
-            // One at a time, so that a failure leaves most members their way back.
+            // One member at a time, so that after a failure most can still go back to etcd.
             for member in &others {
                 this.call(MemberId(member.id), CLOSE, CLOSE_WITHIN).await?;
             }
@@ -168,7 +168,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Compares what HashKV omits.
+    /// Compares the member lists, leases and users, which HashKV omits.
     async fn compare_states(&self, others: &[Member]) -> Result<(), Status> {
         let answers = join_all(others.iter().map(|member| self.compare_state(member))).await;
         for (member, answer) in others.iter().zip(answers) {
@@ -193,7 +193,7 @@ impl Transport {
         }
     }
 
-    /// Calls a route that only kat serves, and only to members.
+    /// POSTs an empty request to a kat-specific route of a member, with the proof of membership.
     pub(super) async fn post_own(
         &self,
         to: MemberId,
@@ -210,7 +210,7 @@ impl Transport {
     }
 }
 
-/// Lists members by whether their way back is open; `None` for one that has not answered.
+/// Groups members by whether they can still go back to etcd; `None` means no answer.
 fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
     let group = |(title, is_open): (&str, Option<bool>)| {
         let those = members.iter().filter(|(_, answer)| *answer == is_open);

@@ -52,7 +52,7 @@ fn encode(channel: Channel, messages: &[Message]) -> BytesMut {
     bytes
 }
 
-/// The messages before the first error, which the end of the bytes is too.
+/// Decodes messages until the first error or the end of the bytes.
 fn decode(channel: Channel, bytes: &[u8], chunk_bytes: usize) -> Vec<Message> {
     let chunks: Vec<_> = bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect();
     let body = Body::from_stream(stream::iter(chunks.into_iter().map(Ok::<_, Infallible>)));

@@ -1,9 +1,9 @@
-//! Keeps members apart that have the ids of one cluster, but not its history.
+//! Separates members that have the same cluster ID but different histories (origins of their data).
 //!
 //! Each request and response names the sender's [`History`]. Members with different histories
 //! exchange no raft messages. A member exits once so many voters differ from it that its own
-//! history cannot have a quorum. Only responses from the members' peer URLs count for that: a
-//! request may come from a stranger.
+//! history cannot have a quorum. Only responses from the members' peer URLs count for that, because
+//! a request may come from a non-member.
 //!
 //! A member that names no history is accepted: earlier releases did not record one.
 
@@ -23,11 +23,11 @@ const HEADER: HeaderName = HeaderName::from_static("x-kat-history");
 pub(crate) const OTHER_HISTORY: &str =
     "the members have the same cluster ID, but not the same history";
 
-/// The members that answered with another history when they were last asked.
+/// The members whose last response named a history that conflicts with this member's.
 #[derive(Default)]
 pub(crate) struct Differing(Mutex<BTreeMap<MemberId, History>>);
 
-/// Adds the history of this member to a request or a response.
+/// Adds the header `x-kat-history`, with this member's history, to a request or a response.
 pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
     if let Some(History { revision, checksum, run }) = replica.history() {
         let value = HeaderValue::try_from(format!("{revision} {checksum:x} {run:x}"));
@@ -35,14 +35,15 @@ pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
     }
 }
 
-/// Reads the history that a request or a response names.
+/// Parses the header `x-kat-history`; `None` if it is missing or malformed.
 pub(super) fn parse(headers: &HeaderMap) -> Option<History> {
     let mut words = identity::text(headers, &HEADER)?.split(' ');
     let mut next = |radix| u64::from_str_radix(words.next()?, radix).ok();
     Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })
 }
 
-/// Checks a request from this cluster. A new member takes the history of its leader.
+/// Rejects a request whose history conflicts with this member's. A new member adopts the history of
+/// its leader.
 pub(crate) async fn check_request(
     replica: &Replica,
     headers: &HeaderMap,
@@ -61,7 +62,7 @@ pub(crate) async fn check_request(
 }
 
 impl Differing {
-    /// Checks a response from the peer URL of a member, and remembers the result.
+    /// Rejects a peer's response if its history conflicts, and records the result.
     pub(crate) fn check_response(
         &self,
         replica: &Replica,
@@ -83,7 +84,8 @@ impl Differing {
         Err(OTHER_HISTORY)
     }
 
-    /// Describes the difference, if the voters that may share this member's history are no quorum.
+    /// Returns a description of the conflict if the voters that may share this member's history are
+    /// too few for a quorum; otherwise `None`.
     pub(crate) fn outvote(&self, replica: &Replica) -> Option<String> {
         let differing = self.0.lock().clone();
         let (own, voters) = (replica.history()?, replica.reader().voters());

@@ -1,73 +1,72 @@
-//! The headers by which members know one another. They are etcd's.
+//! The HTTP headers by which members identify one another, which match etcd's.
 //!
-//! Every request says which cluster, member and version it comes from, and where that
-//! member can be reached. What only members of kat say to one another has headers that
-//! begin with `X-Kat-`, which others ignore.
+//! Every request names the sender's cluster, member ID, version and peer URLs. Headers that only
+//! kat members exchange begin with `X-Kat-`, and stock etcd ignores them.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::net::version::{ETCD_VERSION, KAT};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 
-/// The id of the sender's cluster.
+/// The header with the sender's cluster ID.
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The id of the sender.
+/// The header with the sender's member ID.
 pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
-/// The id of the member that a stream is for.
+/// The header with the ID of the member that a stream request is addressed to.
 pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// The peer URLs of the sender, with commas between them.
+/// The header with the sender's peer URLs, separated by commas.
 pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
-/// The sender's version.
+/// The header with the sender's etcd version.
 pub(super) const VERSION: HeaderName = HeaderName::from_static("x-server-version");
-/// The oldest version that the sender works with.
+/// The header with the oldest etcd version that the sender works with.
 const OLDEST: HeaderName = HeaderName::from_static("x-min-cluster-version");
 
-/// The [`Process`] that sends.
+/// The header that describes the sending [`Process`].
 pub(super) const PROCESS: HeaderName = HeaderName::from_static("x-kat-process");
 
-/// The last entry of the log that a list of members includes.
+/// The header with the index of the last log entry that a member list reflects.
 pub(super) const APPLIED: HeaderName = HeaderName::from_static("x-kat-applied");
 
-/// About how many bytes the snapshot in a request has. The exact size is known at its end.
+/// The header with a snapshot's estimated size in bytes. The exact size is known only at its end.
 pub(super) const STORE_BYTES: HeaderName = HeaderName::from_static("x-kat-store-bytes");
-/// The disk space that it needs, if its values compress.
+/// The header with the disk space that a snapshot needs, in bytes, with its values compressed.
 pub(super) const DISK_BYTES: HeaderName = HeaderName::from_static("x-kat-disk-bytes");
 
-/// In a refusal: the sender's cluster, if that of the refusing member was made of it by
-/// `kat-agent recover`, without the sender.
+/// The header of a rejection that names the requester's cluster ID. It means that `kat-agent
+/// recover` has turned the responding member into a new cluster, without the requester.
 pub(super) const RECOVERED: HeaderName = HeaderName::from_static("x-kat-recovered-from");
 
-/// The oldest version that this one works with; etcd's.
+/// The oldest etcd version that this member works with, as in etcd.
 const OLDEST_VERSION: &str = "3.0.0";
 
-/// The version of this kat.
+/// This program's kat version, as a header value.
 pub(super) const KAT_VERSION: HeaderValue = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
 
-/// The reasons for refusing a request; other members compare the texts.
+/// The reasons for rejecting a request. Other members match on these exact texts.
 pub(super) const OTHER_VERSION: &str = "incompatible version";
 pub(super) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 pub(super) const OTHER_MEMBER: &str = "to field mismatch";
 
-/// Which process runs a member, and how far its log goes.
+/// Identifies the process that runs a member, with the member's term and last log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Process {
-    /// A random number, another one at each start.
+    /// A random number that identifies the process, and changes at each start.
     pub(super) number: u64,
-    /// The term that it is in.
+    /// The member's current raft term.
     pub(super) term: Term,
-    /// The last entry of its log.
+    /// The index of the last entry in the member's log.
     pub(super) last: LogIndex,
 }
 
 impl Process {
-    /// The process as a header.
+    /// Encodes the process as the value of the header `x-kat-process`.
     pub(super) fn header(self) -> HeaderValue {
         let Process { number, term, last } = self;
         HeaderValue::try_from(format!("{number:x} {term} {last}")).expect("digits are legal")
     }
 }
 
-/// The process that sends these headers, if it says so.
+/// Parses the header `x-kat-process`; `None` if it is missing or malformed.
 pub(super) fn process(headers: &HeaderMap) -> Option<Process> {
     let mut words = text(headers, &PROCESS)?.split(' ');
     let number = u64::from_str_radix(words.next()?, 16).ok()?;
@@ -75,7 +74,7 @@ pub(super) fn process(headers: &HeaderMap) -> Option<Process> {
     Some(Process { number, term: Term(next()?), last: LogIndex(next()?) })
 }
 
-/// The same, if it runs this member.
+/// Parses the header `x-kat-process`, but only if the sender is the member `id`.
 pub(super) fn process_of(headers: &HeaderMap, id: MemberId) -> Option<Process> {
     process(headers).filter(|_| author(headers) == Some(id))
 }
@@ -85,12 +84,12 @@ pub(super) fn author(headers: &HeaderMap) -> Option<MemberId> {
     text(headers, &FROM).and_then(member_id)
 }
 
-/// An id as a header.
+/// Encodes a member ID or cluster ID as a hexadecimal header value.
 pub(super) fn hex(id: u64) -> HeaderValue {
     HeaderValue::try_from(format!("{id:x}")).expect("digits are legal")
 }
 
-/// The headers of a request from a member.
+/// Builds the headers that identify this member in a request to a peer.
 pub(super) fn headers(cluster: ClusterId, from: MemberId, peer_urls: &[String]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(CLUSTER, hex(cluster.0));
@@ -104,8 +103,8 @@ pub(super) fn headers(cluster: ClusterId, from: MemberId, peer_urls: &[String]) 
     headers
 }
 
-/// Checks that a request comes from a member of this cluster with a version that works
-/// with this one. Stock etcd logs these reasons.
+/// Checks that a request names this cluster and a compatible version. The error is the text that
+/// stock etcd logs.
 pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'static str> {
     let version = |name: &HeaderName| text(headers, name).and_then(minor_version);
     let (ours, oldest) = (minor_version(ETCD_VERSION), minor_version(OLDEST_VERSION));
@@ -120,28 +119,28 @@ pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'sta
     Ok(())
 }
 
-/// Tells whether a response comes from a member of another cluster.
+/// Whether a response comes from a member of another cluster.
 pub(super) fn names_other_cluster(headers: &HeaderMap, own: ClusterId) -> bool {
     text(headers, &CLUSTER).and_then(member_id).is_some_and(|theirs| theirs.0 != own.0)
 }
 
-/// The sender of a request and its peer URLs.
+/// Returns the member ID and the peer URLs of a request's sender.
 pub(super) fn sender(headers: &HeaderMap) -> Option<(MemberId, Vec<String>)> {
     let urls = text(headers, &PEER_URLS)?.split(',').map(str::to_owned).collect();
     Some((author(headers)?, urls))
 }
 
-/// A header as text.
+/// Returns a header's value; `None` if it is missing or not ASCII text.
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// Reads an id.
+/// Parses a hexadecimal member ID; `None` if it is malformed or zero.
 pub(super) fn member_id(text: &str) -> Option<MemberId> {
     u64::from_str_radix(text, 16).ok().filter(|id| *id != 0).map(MemberId)
 }
 
-/// The first two numbers of a version.
+/// Parses the major and minor numbers of a version.
 fn minor_version(text: &str) -> Option<(u64, u64)> {
     let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
     Some((numbers.next()??, numbers.next()??))

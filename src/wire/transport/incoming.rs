@@ -21,13 +21,13 @@ use super::stock;
 use super::urls::Urls;
 use kat_proto::ids::MemberId;
 
-/// The pause before a stream is opened again; etcd's number.
+/// The pause before a stream is opened again, as in etcd.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The largest text of a refusal.
+/// The size limit of the error text in a response that rejects a stream.
 const REFUSAL_BYTES_MAX: usize = 4 << 10;
 
-/// The member that sends, and how it is reached.
+/// The peer whose messages a stream receives, with its URLs and connection state.
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) id: MemberId,
@@ -36,7 +36,7 @@ pub(super) struct Sender {
     pub(super) known: Arc<Known>,
 }
 
-/// Receives the messages of a channel for ever.
+/// Receives a peer's messages on one stream, and reopens the stream whenever it ends.
 pub(super) async fn receive(local: Arc<Local>, sender: Sender, channel: Channel) {
     let mut has_worked = false;
     loop {
@@ -50,8 +50,8 @@ pub(super) async fn receive(local: Arc<Local>, sender: Sender, channel: Channel)
                 sender.activity.failed(&why.to_string());
             }
         }
-        // After a stream that has worked, the next attempt is made at once: if the member's
-        // process has ended, the system that it ran on refuses the connection.
+        // After a stream that has worked, reconnect at once: if the peer's process has exited, its
+        // host refuses the connection, which reveals the exit early.
         if began.elapsed() < RETRY_AFTER {
             tokio::time::sleep(RETRY_AFTER).await;
         }
@@ -89,7 +89,7 @@ async fn receive_once(
     }
 }
 
-/// Passes the messages of a stream on, until it ends.
+/// Passes the messages of a stream to raft, until the stream ends.
 async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> io::Result<()> {
     let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
     let input = Input::new(body, SILENCE_MAX);
@@ -104,7 +104,7 @@ async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> i
     }
 }
 
-/// Opens a stream of messages for this member.
+/// Opens the stream on which a peer sends raft messages to this member.
 async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::Result<Body> {
     let path = format!("/raft/stream/{}/{}", channel.name(), local.id());
     let request = local.request(Method::GET).header(identity::TO, identity::hex(from.id.0));
@@ -122,7 +122,7 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
         let compared = local.differing.check_response(&local.replica, from.id, headers);
         compared.and_then(|()| from.known.accept(process, has_served).map_err(Exclusion::reason))
     } else {
-        // A member that is closed for a repair responds so.
+        // A member that has stopped serving for a repair responds with 503.
         let is_closed = response.status() == StatusCode::SERVICE_UNAVAILABLE;
         let why = if is_closed { "is not ready" } else { "does not run kat" };
         return Err(io::Error::other(format!("{url} {why}")));
@@ -135,7 +135,7 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
     Err(io::Error::other(format!("{url} refuses a stream: {refusal}")))
 }
 
-/// Why another member refuses a request of this one.
+/// Describes why a peer rejected a stream, and checks whether the response excludes this member.
 async fn refusal(local: &Local, url: &str, response: Response<Body>) -> String {
     let (head, body) = response.into_parts();
     let text = tokio::time::timeout(SILENCE_MAX, axum::body::to_bytes(body, REFUSAL_BYTES_MAX));

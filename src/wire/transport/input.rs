@@ -7,25 +7,25 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 
-/// A body that is being received. It takes as much memory as the reader asks for, once that
-/// has arrived.
+/// A buffered reader of an HTTP body. It allocates memory only for bytes that have arrived, however
+/// many the caller requests.
 pub(super) struct Input {
     body: axum::body::BodyDataStream,
-    /// How long it may be silent.
+    /// The idle timeout: the longest wait for the next chunk.
     patience: Duration,
     received: BytesMut,
 }
 
 impl Input {
-    /// Reads this body, which may be silent for as long as `patience`.
+    /// Creates a reader that fails if no chunk of the body arrives for `patience`.
     pub(super) fn new(body: axum::body::Body, patience: Duration) -> Input {
         Input { body: body.into_data_stream(), patience, received: BytesMut::new() }
     }
 
-    /// The next bytes, as many as `size`.
+    /// Reads exactly `size` bytes.
     ///
     /// # Errors
-    /// The body ends or the connection breaks before that, or nothing comes for too long.
+    /// The body ends early, the connection breaks, or the idle timeout expires.
     pub(super) async fn take(&mut self, size: usize) -> io::Result<Bytes> {
         while self.received.len() < size {
             let piece = self.receive().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -34,13 +34,13 @@ impl Input {
         Ok(self.received.split_to(size).freeze())
     }
 
-    /// The next number: eight bytes, the highest first.
+    /// Reads a big-endian `u64`.
     pub(super) async fn take_number(&mut self) -> io::Result<u64> {
         let bytes = self.take(size_of::<u64>()).await?;
         Ok(bytes.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
     }
 
-    /// The next bytes, as many as have arrived; `None` at the end of the body.
+    /// Returns the buffered bytes, or waits for the next chunk; `None` at the end of the body.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.received.is_empty() {
             return self.receive().await;

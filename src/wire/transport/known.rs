@@ -1,26 +1,26 @@
-//! [`Known`]: what this member knows of another one, and how it detects a copy of that member.
+//! [`Known`]: what this member knows about a peer, and how it detects a copy of that peer.
 //!
-//! A data directory that was copied, or put back from a backup, has the id of its member, but
-//! not the votes and log entries that the member has promised to keep since. A raft leader that
-//! counts on it can lose writes that were acknowledged to clients. Two rules find it, whenever a
-//! member is run by another process than before:
+//! A data directory that was copied, or restored from a backup, has its member's ID, but not the
+//! member's later *promises*: the votes that it has cast and the log entries that it has
+//! acknowledged. A raft leader that relies on such a copy can lose acknowledged writes. Two rules
+//! detect a copy, whenever a new process claims a member's ID:
 //!
 //! 1. While a process answers at the member's peer URL, that process is the member.
-//! 2. The process has what the member has promised to this one, and no empty log if the member
-//!    has served clients.
+//! 2. The process must have all that the member has promised to this member, and its log must not
+//!    be empty if the member has served clients.
 //!
-//! A promise counts if it comes on a stream that this member has opened to the other one's peer
-//! URL. Members send on it whenever there is one, and post their messages until then. A stranger
-//! can post one in the name of a member, which would then be refused for what it never promised.
-//! So of posted messages only an acknowledgement counts that raft counts too, and that names the
-//! member's process.
+//! A promise counts if it arrives on a stream that this member has opened to the peer's URL. Peers
+//! use that stream whenever it exists, and POST their messages until then. A non-member could POST
+//! a message in a member's name, and the member would then be rejected for a promise that it never
+//! made. So a POSTed message counts only if it is an acknowledgement that raft counts too, and
+//! names the member's process.
 //!
-//! The original follows both rules after every restart, and after its copy has ended: it is
-//! never refused. A count of its starts would not do. The copy of a running member counts one
-//! more than the original, and so does a backup that was made while the member ran.
+//! The original meets both rules after every restart, and after its copy has exited, so it is never
+//! rejected. A count of starts would not work: the copy of a running member counts one more start
+//! than the original, and so does a backup that was made while the member ran.
 //!
-//! These rules do not find a copy elsewhere that has all promises, and starts while the original is
-//! down. What it acknowledges counts, although the original does not have it.
+//! These rules do not detect a copy elsewhere that has all promises, and starts while the original
+//! is down. The entries that the copy acknowledges count, although the original lacks them.
 
 use std::time::Duration;
 
@@ -39,24 +39,24 @@ use kat_core::store::stock::Release;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// How long the process at a peer URL may take to answer. Then there is none. The member whose
-/// request waits for it gives up after five seconds, and asks again.
+/// The timeout for the process at a peer URL to respond; after it, the URL counts as unserved. The
+/// peer whose request waits for this check gives up after five seconds, and retries.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// Why other members do not work with a process.
+/// The reason why the other members reject a process that claims a member's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Exclusion {
     /// The member was removed from the cluster.
     Removed,
-    /// Another process runs the member.
+    /// Another process already runs the member, so this process uses a copy of its data directory.
     Copied,
-    /// The data directory is an old one, or a new one.
+    /// The data directory is stale or empty: it lacks acknowledged votes or log entries.
     Outdated,
 }
 
 impl Exclusion {
-    /// Why, as members tell one another.
+    /// Returns the text that members send one another for this exclusion.
     pub fn reason(self) -> &'static str {
         match self {
             Exclusion::Removed => super::local::REMOVED,
@@ -71,7 +71,7 @@ impl Exclusion {
         }
     }
 
-    /// What the operator of a drop-in etcd has to do.
+    /// Returns the advice for the operator of a drop-in etcd member that is excluded.
     pub fn fix(self) -> &'static str {
         match self {
             Exclusion::Removed => {
@@ -91,27 +91,27 @@ impl Exclusion {
         }
     }
 
-    /// The one that a member has given as the reason of a refusal.
+    /// Parses the text of a peer's rejection as `Copied` or `Outdated`; `None` for any other text.
     pub(super) fn parse(reason: &str) -> Option<Exclusion> {
         [Exclusion::Copied, Exclusion::Outdated].into_iter().find(|why| why.reason() == reason)
     }
 }
 
-/// What is known of a member.
+/// This member's knowledge of one peer: its program, its process, and what it has acknowledged.
 #[derive(Default)]
 pub(super) struct Known(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     is_kat: bool,
-    /// Whether stock etcd has answered at its peer URL, and kat has not since.
+    /// Whether stock etcd has answered at the peer's URL, and kat has not since.
     is_stock: bool,
     /// The release with which stock etcd has last answered.
     release: Option<Release>,
-    /// The number of the process that runs it.
+    /// The random number that identifies the process which runs the peer.
     process: Option<u64>,
-    /// The last place in the log up to which it has acknowledged entries, or the last term in
-    /// which it has voted. It told so after it had written that to disk.
+    /// The highest term and index that the peer has acknowledged; a vote counts as index 0 of its
+    /// term. The peer wrote both to disk before it responded.
     promised: (Term, LogIndex),
 }
 
@@ -121,7 +121,7 @@ impl Known {
         self.0.lock().is_kat
     }
 
-    /// Remembers that the member runs kat, which its requests showed before it was in the list.
+    /// Records that the peer runs kat, as its requests showed before it was in the member list.
     pub(super) fn set_kat(&self) {
         let mut state = self.0.lock();
         (state.is_kat, state.is_stock) = (true, false);
@@ -132,7 +132,7 @@ impl Known {
         self.0.lock().is_stock
     }
 
-    /// Remembers that stock etcd answers at the member's peer URL: it may have been swapped back.
+    /// Records that stock etcd answers at the peer's URL. The peer may have been migrated back.
     pub(super) fn set_stock(&self, release: Option<Release>) {
         let mut state = self.0.lock();
         (state.is_kat, state.is_stock) = (false, true);
@@ -145,7 +145,7 @@ impl Known {
         state.release.filter(|_| state.is_stock)
     }
 
-    /// Remembers what the member promises with a message on a stream.
+    /// Records the vote or append acknowledgement in a message that arrived on the peer's stream.
     pub(super) fn heard(&self, message: &Message) {
         let index = match message.r#type() {
             MessageType::MsgAppendResponse if !message.reject => message.index,
@@ -156,8 +156,8 @@ impl Known {
         state.promised = state.promised.max((Term(message.term), LogIndex(index)));
     }
 
-    /// Remembers what the member promises with a message that a process has posted. `own` is the
-    /// status of this member.
+    /// Records the append acknowledgement in a message that `process` has POSTed, if raft counts it
+    /// too and the process is the peer's. `own` is this member's raft status.
     pub(super) fn heard_posted(&self, message: &Message, process: Process, own: &Status) {
         let is_counted = message.r#type() == MessageType::MsgAppendResponse
             && own.is_leader
@@ -168,7 +168,8 @@ impl Known {
         }
     }
 
-    /// What the member has promised: a process that has less is not taken for it.
+    /// Returns the highest term and index that the peer has voted in or acknowledged. A new process
+    /// whose log is behind them is rejected.
     pub(super) fn promised(&self) -> (Term, LogIndex) {
         self.0.lock().promised
     }
@@ -177,9 +178,9 @@ impl Known {
         self.0.lock().process == Some(process.number)
     }
 
-    /// Takes a process for the member from now on. Versions of kat that do not name their
-    /// process are not checked. `has_served` tells whether the member had served clients when the
-    /// process said what its log has.
+    /// Accepts `process` as the peer from now on, unless its log is outdated. Versions of kat that
+    /// do not name their process are not checked. `has_served` is whether the peer had served
+    /// clients when the process reported its log position.
     pub(super) fn accept(
         &self,
         process: Option<Process>,
@@ -197,8 +198,8 @@ impl Known {
     }
 }
 
-/// Whether the member with these headers runs kat, and not stock etcd. During an upgrade from a
-/// version without such a header, the route `/version` at its peer URL says so.
+/// Whether the sender of these headers runs kat, and not stock etcd. Older versions of kat send no
+/// version header, so during an upgrade `/version` at the peer URL decides.
 pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
     if crate::net::version::is_kat(headers) {
         return true;
@@ -217,7 +218,7 @@ pub(super) async fn admit(
     process: Option<Process>,
 ) -> Result<(), Exclusion> {
     let new = process.filter(|process| !known.is(*process));
-    // A founder may begin to serve while this member waits for the answer below.
+    // An initial member may begin to serve while this member waits for the response below.
     let mut has_served = new.is_some() && local.has_served(id);
     if let Some(process) = new
         && let Some(answering) = at_peer_url(local, id, urls).await
@@ -232,12 +233,13 @@ pub(super) async fn admit(
     known.accept(process, has_served)
 }
 
-/// A restored log has one entry for each member, but no election has raised its term.
+/// Whether a process has a new or restored log. A restored log has one entry for each member, but
+/// no election has raised its term.
 fn has_empty_log(process: Process) -> bool {
     process.last <= GENESIS.0 || process.term <= GENESIS.1
 }
 
-/// The process that answers as a member at its peer URL, if there is one.
+/// Probes the peer URL of member `id`, and returns the process that answers as that member, if any.
 async fn at_peer_url(local: &Local, id: MemberId, urls: &Urls) -> Option<Process> {
     let (url, head) = (urls.used()?, request(Method::GET));
     let answer = local.client.ask(&url, "/raft/probing", head, Body::empty(), ANSWER_WITHIN).await;

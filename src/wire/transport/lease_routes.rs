@@ -1,5 +1,5 @@
-//! The routes `/leases` and `/leases/internal`: the raft leader keeps the clock of leases, and
-//! renews or reads them for the clients of other members.
+//! The routes `/leases` and `/leases/internal`: the raft leader holds the lease deadlines, and
+//! renews or reads leases for the clients of other members.
 
 use axum::extract::{Request, State};
 use axum::response::Response;
@@ -17,14 +17,14 @@ use kat_core::replica::{Failure, Unavailable};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::LeaseId;
 
-/// The largest request; etcd's number.
+/// The size limit of a lease request, as in etcd.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Lists of keys that are made at a time; further requests wait. A lease may have any number
-/// of keys.
+/// Limits how many key lists of leases are built concurrently; further requests wait. A lease may
+/// have any number of keys.
 static LISTS: Semaphore = Semaphore::const_new(2);
 
-/// The type of requests and responses.
+/// The content type of protobuf requests and responses.
 pub(super) const PROTOBUF: &str = "application/protobuf";
 
 /// The response for a lease that does not exist; etcd's text.
@@ -75,8 +75,8 @@ pub(super) async fn renew(
     Ok(encode(&pb::LeaseKeepAliveResponse { header: None, id, ttl }))
 }
 
-/// Says how long a lease has left, and which keys it has. Only members of earlier versions ask
-/// for the keys.
+/// Serves `/leases/internal`: a lease's remaining TTL, and its keys. Only members of earlier
+/// versions request the keys.
 pub(super) async fn time_to_live(
     State(transport): State<Transport>,
     request: Request,
@@ -98,7 +98,7 @@ pub(super) async fn time_to_live(
     if !keys {
         return Ok(encode(&InternalResponse { time_to_live: Some(response) }));
     }
-    // On another thread: this one also carries the messages of raft.
+    // List the keys on another thread, because this thread also carries raft messages.
     let _turn = LISTS.acquire().await;
     let reader = replica.reader().clone();
     let list = move || {
@@ -124,7 +124,7 @@ fn not_found() -> Refused {
     Refused::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
 }
 
-/// Other members try again, perhaps with another leader.
+/// Maps a failure to etcd's HTTP error, on which the peer retries, perhaps with another leader.
 fn refused(failure: &Failure, otherwise: StatusCode) -> Refused {
     match failure {
         Failure::Unavailable(Unavailable::TimedOut) => Refused::new(

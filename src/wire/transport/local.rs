@@ -1,4 +1,4 @@
-//! [`Local`]: this member, as its connections to others use it.
+//! [`Local`]: the state of this member that all its peer connections share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,41 +22,42 @@ use kat_core::replica::{Replica, Status};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
-/// This member.
+/// This member's replica, and the state that all its peer connections share.
 pub(super) struct Local {
     pub(super) replica: Replica,
-    /// The number of this process, which a copy of the member does not have.
+    /// The random number that identifies this process, and distinguishes it from a copy.
     pub(super) number: u64,
     pub(super) client: Arc<Client>,
     pub(super) metrics: Arc<Metrics>,
-    /// Set when another member says that this process must end.
+    /// Set when a peer reports that this process is excluded from the cluster, and must exit.
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// Set once it was logged that the cluster was recovered without this member.
     pub(super) is_recovery_logged: AtomicBool,
     /// The URLs to which members were last found to have moved.
     pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
-    /// Messages that were lost on their way to members which the list does not have yet.
+    /// The rate-limited log of failed sends to members that are not in the member list yet.
     pub(super) unanswered: FailureLog,
     pub(super) refusals: RefusalLog,
-    /// The same for processes that must end. They ask only once or twice.
+    /// The rate-limited log of requests from excluded processes. It is separate from `refusals`,
+    /// because such a process sends only one or two requests.
     pub(super) exclusions: RefusalLog,
-    /// Members that began with other data than this one.
+    /// The members whose history conflicts with this member's.
     pub(super) differing: Differing,
-    /// Snapshots that arrive.
+    /// The state of incoming snapshots.
     pub(super) arrivals: Arrivals,
-    /// Places for messages that come one by one.
+    /// Limits how many large POSTed raft messages are read concurrently.
     pub(super) bodies: Semaphore,
-    /// A place for a checksum of the store.
+    /// Allows one HashKV of the store at a time.
     pub(super) hashes: Semaphore,
-    /// Places for questions to unknown senders, whether they run kat.
+    /// Limits the concurrent `/version` requests that check whether an unknown sender runs kat.
     pub(super) lookups: Semaphore,
 }
 
-/// Why a message is not taken; etcd's texts.
+/// The reasons for rejecting a raft message, in etcd's words.
 pub(super) const FROM_REMOVED: &str = "cannot process message from removed member";
 const TO_OTHER: &str = "cannot process message to mismatch member";
 
-/// What other members say when this one was removed.
+/// The error text with which a peer rejects a removed member.
 pub(super) const REMOVED: &str = "removed member";
 
 impl Local {
@@ -65,24 +66,24 @@ impl Local {
         self.replica.identity().member
     }
 
-    /// Tells whether the sender of these headers is stock etcd, in a cluster that may have it.
+    /// Whether these headers come from stock etcd, and the cluster is in the compatible phase.
     pub(super) fn is_stock(&self, headers: &HeaderMap) -> bool {
         !is_kat(headers) && self.replica.reader().is_compatible()
     }
 
-    /// This process, and its log as it is now.
+    /// Returns this process's number, with the current term and last log index.
     pub(super) fn process(&self) -> Process {
         let Status { term, last, .. } = self.replica.status();
         Process { number: self.number, term, last }
     }
 
-    /// Whether a member has served clients: it publishes their URLs once it does.
+    /// Whether a member has served clients, which its published client URLs show.
     pub(super) fn has_served(&self, id: MemberId) -> bool {
         let members = self.replica.reader().members();
         members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
     }
 
-    /// A request to another member, which says where it comes from.
+    /// Starts a request to a peer, with the headers that identify this member.
     pub(super) fn request(&self, method: Method) -> Builder {
         let mut request = request(method);
         if let Some(headers) = request.headers_mut() {
@@ -110,14 +111,14 @@ impl Local {
         if message.to == self.id().0 { Ok(()) } else { Err(TO_OTHER) }
     }
 
-    /// Hands a message of another member to raft, once there is room for it.
+    /// Checks a peer's message and passes it to raft, waiting until raft's queue has room.
     pub(super) async fn receive(&self, message: Message, bytes: usize) -> Result<(), &'static str> {
         self.check(&message)?;
         self.replica.receive(message, bytes).await;
         Ok(())
     }
 
-    /// Messages to a member were lost, or may have been.
+    /// Reports to raft and the metrics that messages to a member were lost, or may have been.
     pub(super) fn lost(&self, member: MemberId) {
         self.count_failure(member);
         self.replica.unreachable(member);
@@ -127,8 +128,8 @@ impl Local {
         self.metrics.sent_failures.with_label_values(&[to.to_string()]).inc();
     }
 
-    /// Looks whether another member says that this one was removed from the cluster, that this
-    /// process has no right to run it, or that the other one is a cluster of its own now.
+    /// Inspects a peer's error response. Excludes this process if the peer reports it as removed,
+    /// copied or outdated. Logs an error if the peer was recovered as a new cluster.
     pub(super) fn check_refusal(
         &self,
         url: &str,
@@ -144,8 +145,8 @@ impl Local {
             cluster == Some(&self.replica.identity().cluster.to_string())
         };
         let is_ours = names_ours(&identity::CLUSTER);
-        // This member goes on: the operator may have recovered the wrong node while the others
-        // have a quorum.
+        // This member keeps running: the operator may have recovered the wrong node while the other
+        // members have a quorum.
         if names_ours(&identity::RECOVERED) && !self.is_recovery_logged.swap(true, Relaxed) {
             let event = "recovered_without";
             let hint = "if this cluster has lost its quorum, move the data directory away and join";
@@ -162,9 +163,9 @@ impl Local {
         }
     }
 
-    /// Whether the server at a URL may end this member: one in its list of members. An unknown
-    /// sender has named its URL itself, and may be a stranger. Only a new learner, which has no
-    /// list yet, has to believe it.
+    /// Whether the server at `url` may exclude this member, which requires a URL of a listed
+    /// member. An unknown sender has named its own URL, and may be a non-member. Only a new
+    /// learner, which has no member list yet, must trust any URL.
     fn believes(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
         let relocated = self.relocated.lock();
@@ -173,7 +174,7 @@ impl Local {
         members.is_empty() || urls.any(|one| one == url)
     }
 
-    /// Ends this member. The first reason counts.
+    /// Signals that this process is excluded and must exit. Only the first reason is kept.
     fn exclude(&self, why: Exclusion) {
         let is_first = self.excluded.send_if_modified(|known| {
             let is_first = known.is_none();
@@ -185,7 +186,7 @@ impl Local {
         }
     }
 
-    /// Posts a message of raft or a snapshot.
+    /// Starts a POST request to a peer, such as for a raft message or a snapshot.
     pub(super) fn post(&self, content_type: &'static str) -> Builder {
         self.request(Method::POST).header(http::header::CONTENT_TYPE, content_type)
     }

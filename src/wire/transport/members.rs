@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use kat_proto::etcdserverpb::Member;
 
-/// A member. What is empty is left out, and etcd writes some empty lists as `null`.
+/// A member in etcd's JSON. Empty fields are omitted, and etcd writes some empty lists as `null`.
 #[derive(Deserialize, Serialize)]
 struct Row {
     id: u64,
@@ -18,7 +18,7 @@ struct Row {
     client_urls: Option<Vec<String>>,
 }
 
-/// Writes a list.
+/// Encodes a member list as etcd's JSON.
 pub(crate) fn encode(members: &[Member]) -> String {
     let row = |member: &Member| Row {
         id: member.id,
@@ -31,10 +31,10 @@ pub(crate) fn encode(members: &[Member]) -> String {
     serde_json::to_string(&rows).expect("a list of strings is JSON")
 }
 
-/// Reads a list.
+/// Decodes a member list from etcd's JSON.
 ///
 /// # Errors
-/// It is not one.
+/// The JSON is not a member list.
 pub(super) fn decode(json: &[u8]) -> serde_json::Result<Vec<Member>> {
     let member = |row: Row| Member {
         id: row.id,

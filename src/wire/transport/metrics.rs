@@ -1,4 +1,4 @@
-//! [`Metrics`]: what this member counts of its connections to others, under etcd's names.
+//! [`Metrics`]: the Prometheus metrics of this member's peer connections, under etcd's names.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use prometheus::{HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use kat_core::replica::families::{counters, doubling, gauges, histograms};
 
-/// The counters. Their labels are ids of members.
+/// The Prometheus metrics of the peer connections. Their labels are member IDs.
 pub(crate) struct Metrics {
     registry: Registry,
     /// Bytes of messages sent.
@@ -19,20 +19,20 @@ pub(crate) struct Metrics {
     pub(super) sent_failures: IntCounterVec,
     /// Messages that could not be read.
     pub(super) received_failures: IntCounterVec,
-    /// How long other members take to answer.
+    /// The smoothed round-trip time to each peer, in seconds.
     pub(super) round_trips: HistogramVec,
     /// Which members are connected. Label `Local` is this member.
     pub(super) active: IntGaugeVec,
     /// Connections that ended.
     pub(super) disconnected: IntCounterVec,
-    /// Snapshots for other members.
+    /// The metrics of snapshots sent to peers.
     pub(super) sent_snapshots: Snapshots,
-    /// Snapshots of other members.
+    /// The metrics of snapshots received from peers.
     pub(super) received_snapshots: Snapshots,
     pub(super) migration: Migration,
 }
 
-/// The state of a migration from etcd.
+/// The gauges that show the state of a migration from etcd.
 pub(super) struct Migration {
     pub(super) compatible: IntGauge,
     pub(super) stock_members: IntGauge,
@@ -40,7 +40,7 @@ pub(super) struct Migration {
     pub(super) differing_members: IntGauge,
 }
 
-/// Snapshots in one direction.
+/// The metrics of snapshot transfers in one direction.
 pub(super) struct Snapshots {
     succeeded: IntCounterVec,
     failed: IntCounterVec,
@@ -48,7 +48,8 @@ pub(super) struct Snapshots {
     seconds: HistogramVec,
 }
 
-/// Counts a snapshot that is under way; as failed, unless it succeeds.
+/// A guard that counts a running snapshot transfer. On drop, the transfer counts as failed unless
+/// `succeed` was called.
 pub(super) struct Transfer<'a> {
     counts: &'a Snapshots,
     member: String,
@@ -58,7 +59,7 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Metrics {
-    /// Registers all.
+    /// Creates all metrics in a new registry.
     pub(super) fn new() -> Metrics {
         let registry = Registry::new();
         let on = &registry;
@@ -99,8 +100,9 @@ impl Metrics {
         }
     }
 
-    /// Removes the series of members that are not in the list. Each replacement of a member brings
-    /// a new id, so they would add up for as long as the process runs.
+    /// Removes the time series of members that are not in the member list. Each replacement of a
+    /// member brings a new ID, so the series would otherwise accumulate for the life of the
+    /// process.
     pub(super) fn retain(&self, is_listed: &dyn Fn(&str) -> bool) {
         let Metrics { sent_bytes, received_bytes, sent_failures, received_failures, .. } = self;
         for family in [sent_bytes, received_bytes, sent_failures, received_failures] {
@@ -116,7 +118,7 @@ impl Metrics {
         }
     }
 
-    /// The families that have a metric.
+    /// Returns the metric families that have at least one time series.
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
         self.registry.gather()
     }
@@ -187,7 +189,7 @@ impl Snapshots {
 }
 
 impl Transfer<'_> {
-    /// Counts it as a success.
+    /// Counts the transfer as successful.
     pub(super) fn succeed(mut self) {
         self.has_succeeded = true;
     }

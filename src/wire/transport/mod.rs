@@ -13,12 +13,12 @@
 //!
 //! `routes.rs` serves the peer port, with `raft_routes.rs`, `lease_routes.rs` and
 //! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
-//! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
-//! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
-//! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
-//! of both programs equal. `query.rs` asks the named queries of commands, and `proof.rs` keeps
-//! them among the members.
-//! `network.rs` sends the calls of `kat_upkeep`, and `repair.rs` serves them. Neither decides.
+//! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer. `stock.rs`
+//! has the rules for members that run stock etcd, and `finish.rs` ends the compatible phase that
+//! allows them. During that phase, `agreement.rs` compares member lists, leases and users, and
+//! `roles.rs` keeps the voters of both programs equal. `query.rs` sends the named queries of
+//! commands, and `proof.rs` restricts them to members. `network.rs` sends the calls of
+//! `kat_upkeep`, and `repair.rs` serves them; `kat_upkeep` makes all decisions.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
 //!   space it drops the message and reports that to raft.

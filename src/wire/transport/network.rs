@@ -30,9 +30,9 @@ use kat_upkeep::hashes::Answer;
 use kat_upkeep::messages::{Call, Fetch};
 use kat_upkeep::{Beacon, Network, Responder, SILENCE_MAX, Unanswered};
 
-/// Chunks that wait for the import; then the connection waits.
+/// The most received chunks that may queue for the import; then reading the connection pauses.
 const CHUNKS_MAX: usize = 8;
-/// The part of a refusal that is reported.
+/// The most bytes of a peer's error response that are included in the error message.
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
 
 #[async_trait]

@@ -18,14 +18,14 @@ use super::queue::Taker;
 use super::stock::has_own_entries;
 use kat_proto::ids::MemberId;
 
-/// How long a member may send nothing before the connection counts as dead; etcd's number.
+/// How long a peer may send nothing before the connection counts as dead, as in etcd.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// How many bytes are written at once, but for a larger message. Several such pieces leave
-/// in one call to the system.
+/// The target size, in bytes, of one chunk of the response body; a larger message exceeds it.
+/// Several chunks are written with one system call.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The messages to a member on one connection.
+/// The HTTP response body that streams raft messages to a peer on one connection.
 pub(super) struct Outgoing {
     local: Arc<Local>,
     to: MemberId,
@@ -38,7 +38,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Takes the messages of a queue. It must be called inside a tokio runtime.
+    /// Creates a body that streams the messages of a queue. Must be called inside a tokio runtime.
     pub(super) fn new(
         local: Arc<Local>,
         to: MemberId,

@@ -1,4 +1,4 @@
-//! [`Peer`]: another member, and which of its connections a message takes.
+//! [`Peer`]: another member, and the choice of connection for each message to it.
 
 use std::sync::Arc;
 
@@ -22,14 +22,14 @@ use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Bytes of appends and proposals that may wait for a member. Beyond, they are lost, and
-/// raft sends one at a time until the member catches up.
+/// The most bytes of appends and proposals that may queue for a peer. Further ones are dropped, and
+/// raft then sends one append at a time until the peer catches up.
 const APPEND_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of other messages that may wait: tens of thousands.
+/// The most bytes of other raft messages that may queue for a peer: tens of thousands of messages.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
-/// Another member.
+/// Another member of the cluster: its URLs, its send queues and its connection tasks.
 pub(super) struct Peer {
     id: MemberId,
     pub(super) urls: Arc<Urls>,
@@ -39,14 +39,14 @@ pub(super) struct Peer {
     messages: Arc<Queue>,
     appends: Arc<Queue>,
     posts: Arc<Queue>,
-    /// The tasks that send it the store.
+    /// The tasks that send snapshots to this peer.
     pub(super) uploads: TaskTracker,
     newest_upload: send::Newest,
     upload_pace: send::Pace,
     stop: CancellationToken,
 }
 
-/// Runs tasks of the connections, until `stop`.
+/// Spawns the tasks of peer connections, and cancels them when `stop` is cancelled.
 #[derive(Clone)]
 pub(super) struct Tasks {
     pub(super) runtime: Handle,
@@ -55,14 +55,14 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// Starts a task.
+    /// Spawns a task that runs until it finishes or `stop` is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         let task = async move { stop.run_until_cancelled(task).await.unwrap_or(()) };
         self.running.spawn_on(boxed(task), &self.runtime);
     }
 
-    /// The same, for tasks that may end earlier.
+    /// Returns a spawner whose tasks can be stopped separately, and also stop with this one's.
     pub(super) fn child(&self) -> Tasks {
         Tasks { stop: self.stop.child_token(), ..self.clone() }
     }
@@ -98,10 +98,10 @@ impl Peer {
         peer
     }
 
-    /// Takes a message to the member; false if it is lost.
+    /// Queues a raft message for the peer. Returns false if the message is dropped.
     ///
-    /// Appends and proposals may be megabytes, so they have a stream of their own. Without
-    /// it, they take the other one.
+    /// Appends and proposals may be megabytes, so they have their own stream. If that stream is not
+    /// open, they use the message stream.
     pub(super) fn send(&self, mut message: Message) -> bool {
         let is_large = matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose);
         let streams = [is_large.then_some(&self.appends), Some(&self.messages), Some(&self.posts)];
@@ -115,12 +115,12 @@ impl Peer {
         false
     }
 
-    /// Tells whether the member has opened its stream to this one.
+    /// Whether the peer has opened its message stream to this member.
     pub(super) fn has_called(&self) -> bool {
         self.messages.is_connected()
     }
 
-    /// Sends the store to the member, in place of an earlier one that is on its way.
+    /// Sends a snapshot to the peer, and cancels any earlier snapshot that is still being sent.
     pub(super) fn upload(&self, message: Message) -> impl Future<Output = ()> + Send + 'static {
         let (local, urls) = (Arc::clone(&self.local), Arc::clone(&self.urls));
         let (replaced, pace) = (self.newest_upload.begin(), self.upload_pace.clone());
@@ -128,8 +128,8 @@ impl Peer {
         self.uploads.track_future(sending)
     }
 
-    /// The messages of a channel, for a connection that the member has opened. Its earlier
-    /// one ends.
+    /// Returns the response body for a stream that the peer has opened. The peer's previous stream
+    /// of this channel ends.
     pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> Outgoing {
         self.activity.log_stream("writer", channel);
         let queue = match channel {
@@ -144,7 +144,7 @@ impl Peer {
 }
 
 impl Drop for Peer {
-    /// Ends all its connections.
+    /// Closes all connections to the peer.
     fn drop(&mut self) {
         self.stop.cancel();
         self.messages.close();

@@ -1,5 +1,5 @@
-//! Sends each message as a request, while another member has no stream open: it has just started,
-//! cannot reach this member, or does not know it yet.
+//! Sends each raft message as a POST request while the peer has no stream open: the peer has just
+//! started, cannot reach this member, or does not know this member yet.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use super::urls::Urls;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
-/// The largest message that is sent so: one append of usual size.
+/// The size limit of a POSTed raft message, which fits one append of the usual size.
 pub(super) const POST_BYTES_MAX: usize = 4 << 20;
 
-/// How many requests are open at once; etcd's number.
+/// The maximum number of concurrent POST requests to one peer, as in etcd.
 pub(super) const REQUESTS_MAX: usize = 4;
 
-/// How many messages may wait; etcd's number. Each takes a round trip, so they can arrive faster
-/// than they leave. A longer queue would then delay every message until its sender has given up,
-/// whereas raft makes up for a lost one with the next.
+/// The most messages that may queue for POSTing, as in etcd. Each takes a round trip, so messages
+/// can arrive faster than they leave. A longer queue would then delay every message until its
+/// sender has given up, whereas raft recovers from a lost message with the next one.
 pub(super) const WAITING_MAX: usize = 64;
 
-/// How many bytes may wait.
+/// The most bytes of messages that may queue for POSTing to one peer.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
-/// An empty queue for these messages.
+/// Creates an empty queue with the limits for POSTed messages.
 pub(super) fn queue() -> Arc<Queue> {
     Queue::new(Limits {
         bytes: WAITING_BYTES_MAX,
@@ -45,7 +45,7 @@ pub(super) async fn send(local: Arc<Local>, to: MemberId, urls: Arc<Urls>, messa
     let (local, urls, messages) = (&local, &urls, &messages);
     let send_one = |message: Message| async move {
         let Err(error) = post(local, to, urls, &message).await else { return };
-        // Else a member that returns would get proposals whose callers gave up a minute ago.
+        // Otherwise a peer that comes back would get proposals whose callers gave up a minute ago.
         messages.clear();
         local.lost(to);
         tracing::debug!("peer-id" = to.to_string(), %error, "lost a message");

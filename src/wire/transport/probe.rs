@@ -1,4 +1,4 @@
-//! Measures how long another member takes to answer, and compares the clocks.
+//! Measures the round-trip time to another member, and compares the two members' clocks.
 
 use std::io;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use super::outgoing::SILENCE_MAX;
 use super::urls::Urls;
 use kat_proto::ids::MemberId;
 
-/// How often a member is asked; etcd's number.
+/// The interval between probes of a peer, as in etcd.
 const PROBE_EVERY: Duration = Duration::from_secs(4);
 
-/// A slower probe is repeated on the open connection, for a round trip without the handshakes.
+/// A probe slower than this is repeated on the open connection, to exclude the handshakes' time.
 const NEAR: Duration = Duration::from_millis(5);
 
-/// How far clocks may be apart; etcd's number. Certificates and the logs of several members
-/// need clocks that agree, raft does not.
+/// The clock drift above which a warning is logged, as in etcd. Certificates, and comparing the log
+/// output of members, need clocks that agree; raft does not.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the next value of the smoothed round trip, which begins at zero. A probe has the weight
@@ -30,7 +30,7 @@ fn smooth(smoothed: Duration, round_trip: Duration) -> Duration {
     (smoothed * 7 + round_trip) / 8
 }
 
-/// What a member answers.
+/// The JSON response of `/raft/probing`.
 #[derive(Deserialize)]
 struct Health {
     #[serde(rename = "OK")]
@@ -39,7 +39,7 @@ struct Health {
     now: String,
 }
 
-/// Asks a member again and again.
+/// Probes a peer periodically, records the round-trip time, and warns about clock drift.
 pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) {
     let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
@@ -78,7 +78,7 @@ pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) 
     }
 }
 
-/// How long the member takes, and how far its clock is from this one.
+/// Probes a peer once, and returns the round-trip time and the clock drift.
 async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duration)> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let begin = Instant::now();
@@ -90,7 +90,7 @@ async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duratio
     if answer.status != StatusCode::OK || !health.is_ok {
         return Err(io::Error::other("it is unhealthy"));
     }
-    // Its clock was read about half way.
+    // The peer read its clock about halfway through the round trip.
     let here = Timestamp::now() - round_trip / 2;
     let there: Timestamp = health.now.parse().map_err(io::Error::other)?;
     Ok((round_trip, here.duration_since(there).unsigned_abs()))
@@ -100,7 +100,7 @@ async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duratio
 mod tests {
     use super::*;
 
-    /// Returns the highest recorded value after probes of so many milliseconds.
+    /// Returns the highest smoothed value over probes with these round-trip times in milliseconds.
     fn highest(millis: &[u64]) -> Duration {
         let recorded = millis.iter().scan(Duration::ZERO, |smoothed, millis| {
             *smoothed = smooth(*smoothed, Duration::from_millis(*millis));

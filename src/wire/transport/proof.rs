@@ -21,9 +21,9 @@ use kat_upkeep::hash_of_secret;
 
 /// The route with the hash of a member's secret.
 pub(super) const PROOF: &str = "/kat/proof";
-/// The id of the sender and its secret, with a space between them.
+/// The header with the sender's member ID and its secret, separated by a space.
 const SECRET: HeaderName = HeaderName::from_static("x-kat-secret");
-/// The time that the sender has to confirm its secret.
+/// The timeout for fetching the hash of the sender's secret from the sender's peer URL.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 
 /// Serves [`PROOF`].
@@ -31,7 +31,7 @@ pub(super) async fn serve(State(transport): State<Transport>) -> String {
     hash_of_secret(&transport.beacon().secret(PROOF))
 }
 
-/// Refuses a request that does not come from a member in the list.
+/// Middleware that rejects a request unless it proves that it comes from a listed member.
 pub(super) async fn require(
     State(transport): State<Transport>,
     request: Request,
@@ -52,7 +52,7 @@ pub(super) async fn require(
 }
 
 impl Transport {
-    /// Adds the secret to a request, which must go to a URL in the list of members.
+    /// Adds this member's secret to a request. The request must go to a URL in the member list.
     pub(super) fn prove(&self, request: Builder) -> Builder {
         let Ok(local) = self.attached() else { return request };
         request.header(SECRET, format!("{} {}", local.id(), self.beacon().secret(PROOF)))

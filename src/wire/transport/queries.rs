@@ -21,14 +21,15 @@ use tonic::Status;
 use kat_core::refusals;
 use kat_proto::ids::MemberId;
 
-/// The size limit of the arguments.
+/// The size limit of a query's JSON arguments.
 pub(super) const ARGUMENTS_BYTES_MAX: usize = 64 << 10;
-/// Queries that run at a time. Further ones are refused: they may wait for one another.
+/// The maximum number of concurrent queries. Further ones are rejected instead of queued, because
+/// queries may wait for one another.
 const RUNNING_MAX: usize = 256;
 
 type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
 
-/// The handlers of a member, by name.
+/// The registry of a member's query handlers, by query name.
 pub struct Queries {
     handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<Handler>)>>,
     running: Semaphore,
@@ -42,8 +43,8 @@ impl Queries {
         Queries { handlers: RwLock::default(), running, confirmed: Mutex::default() }
     }
 
-    /// Sets the handler of a name. It runs on the runtime of this call, not on the thread that
-    /// carries raft's messages, and is aborted when its caller has gone.
+    /// Registers the handler for a query name. The handler runs on the caller's tokio runtime, not
+    /// on the thread that carries raft messages, and is aborted if the requester disconnects.
     pub fn register<Q, A, F>(
         &self,
         name: &'static str,
@@ -66,13 +67,13 @@ impl Queries {
         self.handlers.write().insert(name, (Handle::current(), Arc::new(handler)));
     }
 
-    /// Drops all handlers. They hold parts of the member, which could not close otherwise.
+    /// Drops all handlers. They hold references to the member, which would keep it from closing.
     pub fn clear(&self) {
         let handlers = std::mem::take(&mut *self.handlers.write());
         drop(handlers);
     }
 
-    /// Answers a query. The caller has checked who asks.
+    /// Runs a query's handler, and returns its JSON answer. The caller checks permissions.
     ///
     /// # Errors
     /// `Unimplemented` for an unknown name, `InvalidArgument`, or the error of the handler.

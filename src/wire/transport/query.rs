@@ -1,4 +1,4 @@
-//! Asks a query of one member or of all, and answers those of other members.
+//! Sends a query to one member or to all members, and answers the queries of other members.
 
 use std::time::Duration;
 
@@ -26,14 +26,14 @@ use kat_upkeep::Unanswered;
 /// The route on which a member answers the queries of other members.
 pub(super) const QUERY: &str = "/kat/query/{name}";
 
-/// The answer of one member to a query for all.
+/// One member's answer to a query that was sent to all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered<A> {
     /// The id of the member, in hexadecimal.
     pub member: String,
-    /// Its name; empty if it has never started.
+    /// The member's name; empty if the member has never started.
     pub name: String,
-    /// Its answer.
+    /// The member's answer, or the reason why there is none.
     pub answer: Result<A, Unanswered>,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn unanswered(why: &Status) -> Unanswered {
 }
 
 impl Transport {
-    /// Asks one member, which may be this one.
+    /// Sends a named query to one member, which may be this member, and returns the answer.
     ///
     /// # Errors
     /// `Unimplemented` if the member does not know the query, `Unavailable` if it does not answer
@@ -65,7 +65,8 @@ impl Transport {
             .map_err(|why| Status::internal(format!("unexpected answer: {why}")))
     }
 
-    /// Asks all members at the same time, this one included. The answers are sorted by name.
+    /// Sends a query to all members concurrently, including this member. The answers are sorted by
+    /// member name.
     #[doc(hidden)]
     pub async fn query_all<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -130,7 +131,7 @@ impl Transport {
     }
 }
 
-/// Serves [`QUERY`]. The error of a handler keeps its code.
+/// Serves [`QUERY`]. A handler's error is sent with its gRPC status code.
 pub(super) async fn serve(
     State(transport): State<Transport>,
     Path(name): Path<String>,

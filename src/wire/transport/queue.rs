@@ -1,8 +1,8 @@
-//! [`Queue`]: messages that wait for a connection to another member.
+//! [`Queue`]: raft messages that wait to be sent to another member.
 //!
-//! The driver adds messages and never waits. One connection at a time takes them; without
-//! one, messages are refused. So a connection never finds messages that are older than it
-//! is, except for those that it takes over from the one before, which no member has seen.
+//! The raft driver adds messages and never waits. One connection at a time consumes them; without a
+//! connection, messages are rejected. So a connection never finds messages older than itself,
+//! except unsent messages that it inherits from the connection that it replaces.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,27 +13,27 @@ use prost::Message as _;
 
 use kat_proto::kat::peer::Message;
 
-/// What a message takes in memory beside its bytes.
+/// The memory overhead of a queued message, in bytes, besides its encoded size.
 const MESSAGE_BYTES: usize = 256;
 
-/// What a queue takes.
+/// The size limits of a message queue.
 pub(super) struct Limits {
-    /// How many bytes may wait; one message may go beyond.
+    /// The most bytes that may be queued; one message may exceed the limit.
     pub(super) bytes: usize,
-    /// How many messages may wait.
+    /// The most messages that may be queued.
     pub(super) messages: usize,
-    /// Larger messages are refused.
+    /// The size limit of one message, in bytes.
     pub(super) message_bytes: usize,
 }
 
 impl Limits {
-    /// Limits only the bytes that wait.
+    /// Returns limits that bound only the total queued bytes.
     pub(super) fn of_bytes(bytes: usize) -> Limits {
         Limits { bytes, messages: usize::MAX, message_bytes: usize::MAX }
     }
 }
 
-/// The messages of one channel to one member.
+/// A bounded queue of raft messages for one channel to one peer.
 pub(super) struct Queue {
     limits: Limits,
     state: Mutex<State>,
@@ -41,26 +41,26 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct State {
-    /// How many connections there were.
+    /// The number of connections so far, which numbers the next connection.
     connections: u64,
-    /// The number of the one that takes the messages.
+    /// The number of the connection that consumes the messages; `None` without a connection.
     taker: Option<u64>,
     messages: VecDeque<(Message, usize)>,
     bytes: usize,
     waker: Option<Waker>,
 }
 
-/// Why a queue does not take a message.
+/// The reason why a queue rejects a message.
 #[derive(Debug, PartialEq)]
 pub(super) enum Refused {
-    /// No connection would take it. The message is given back.
+    /// The queue has no connection. The message is returned to the caller.
     NoConnection(Box<Message>),
-    /// It is too large, or too much waits.
+    /// The message is too large, or the queue is full.
     Full,
 }
 
-/// The connection that takes the messages of a queue, until it is dropped or there is a
-/// newer one.
+/// A connection's handle for consuming a queue's messages. It is valid until it is dropped or a
+/// newer connection replaces it.
 pub(super) struct Taker {
     queue: Arc<Queue>,
     number: u64,
@@ -95,7 +95,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Gives the messages to a new connection.
+    /// Makes a new connection the queue's consumer, in place of the previous connection.
     pub(super) fn connect(self: &Arc<Queue>) -> Taker {
         let mut state = self.state.lock();
         state.connections += 1;
@@ -109,17 +109,17 @@ impl Queue {
         Taker { queue: Arc::clone(self), number }
     }
 
-    /// Tells whether a connection takes the messages.
+    /// Whether a connection consumes the queue.
     pub(super) fn is_connected(&self) -> bool {
         self.state.lock().taker.is_some()
     }
 
-    /// Ends the connection, if there is one.
+    /// Disconnects the queue's consumer, if any, and drops the queued messages.
     pub(super) fn close(&self) {
         self.drain();
     }
 
-    /// Ends the connection, and returns the messages that it has not taken.
+    /// Disconnects the queue's consumer, and returns the queued messages.
     pub(super) fn drain(&self) -> Vec<Message> {
         let mut state = self.state.lock();
         let State { connections, .. } = *state;
@@ -135,8 +135,8 @@ impl Queue {
 }
 
 impl Taker {
-    /// The messages that wait, or the first of them if they have more bytes than `bytes`.
-    /// `None` means that the connection is over.
+    /// Removes and returns queued messages until their size reaches `bytes`. `None` means that this
+    /// connection was closed or replaced.
     pub(super) fn poll_take(
         &self,
         cx: &mut Context<'_>,

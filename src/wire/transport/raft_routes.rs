@@ -28,15 +28,15 @@ use kat_upkeep::old_cluster::{Sender, is_old};
 /// How long a member may take to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Messages of at most so many bytes need no place among those that are received one by one:
-/// votes never wait behind large messages, or behind clients that send theirs slowly.
+/// POSTed messages up to this size, in bytes, bypass the concurrency limit, so that votes never
+/// wait for large messages or slow senders.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 
-/// The most entries in a posted message. An append has a megabyte, and eight bytes or more for
-/// each entry; a stranger can send millions of empty ones.
+/// The most entries in a POSTed message. An append has at most a megabyte, with eight bytes or more
+/// per entry, but a non-member could send millions of empty entries.
 const ENTRIES_MAX: usize = 1 << 17;
 
-/// Refuses a request that does not come from a member of this cluster, or from its copy.
+/// Middleware that rejects a request from outside this cluster, or from a copy of a member.
 pub(super) async fn admit(
     State(transport): State<Transport>,
     request: Request,
@@ -76,7 +76,7 @@ pub(super) async fn admit(
     }
     transport.learn(&headers);
     let mut response = next.run(request).await;
-    // Stock etcd takes any 403 for its removal from the cluster, and exits.
+    // Stock etcd treats any 403 as its removal from the cluster, and exits.
     if is_stock && response.status() == StatusCode::FORBIDDEN {
         let sender = identity::author(&headers);
         if !sender.is_some_and(|sender| local.replica.reader().was_removed(sender)) {
@@ -86,7 +86,7 @@ pub(super) async fn admit(
     response
 }
 
-/// Receives one message.
+/// Serves `POST /raft`: receives one raft message.
 pub(super) async fn message(
     State(transport): State<Transport>,
     request: Request,
@@ -104,7 +104,7 @@ pub(super) async fn message(
         let message = Message::decode(bytes);
         let mut message =
             message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
-        // etcd 3.5 puts an empty one into every message.
+        // etcd 3.5 puts an empty snapshot into every message.
         let is_empty = |it: &Snapshot| it.metadata.as_ref().is_some_and(|place| place.index == 0);
         message.snapshot.take_if(|it| local.is_stock(&head.headers) && is_empty(it));
         if message.entries.len() > ENTRIES_MAX || message.snapshot.is_some() {
@@ -129,9 +129,9 @@ pub(super) async fn message(
     })
 }
 
-/// Refuses a message that commits or acknowledges entries which the log lacks. On a stream that
-/// this member has opened, such a message means that the disk has lost entries, and it ends the
-/// process. This one may come from a stranger.
+/// Rejects a POSTed message that commits or acknowledges entries which the log lacks. On a stream
+/// that this member has opened, such a message means that the disk has lost entries, and the
+/// process exits. A POSTed message, however, may come from a non-member.
 fn check_place(local: &Local, message: &Message) -> Result<(), Refused> {
     let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
     if is_heartbeat && LogIndex(message.commit) > local.replica.status().last {
@@ -145,14 +145,14 @@ fn check_place(local: &Local, message: &Message) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Reads a body that has at most so many bytes.
+/// Reads a request body of at most `bytes_max` bytes, within `BODY_TIMEOUT`.
 pub(super) async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Refused> {
     let bytes = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, bytes_max)).await;
     let bytes = bytes.map_err(|_elapsed| Refused::bad("error reading body"))?;
     bytes.map_err(|_why| Refused::bad("error reading body"))
 }
 
-/// Sends messages to the member that asks for them, until the connection ends.
+/// Serves `/raft/stream`: streams raft messages to the requesting peer until the connection ends.
 pub(super) async fn stream(
     State(transport): State<Transport>,
     Path((channel, from)): Path<(String, String)>,

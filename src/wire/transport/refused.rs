@@ -1,5 +1,5 @@
-//! [`Refused`]: the answer to a request that makes no sense or comes from the wrong member,
-//! and its line in the log; and the line for an answer that cannot be sent.
+//! [`Refused`]: the error response to a malformed or unauthorized peer request. This file also has
+//! the rate-limited logs for such requests, and for messages that cannot be sent.
 
 use std::borrow::Cow;
 use std::io;
@@ -13,19 +13,19 @@ use super::identity;
 use crate::net::respond::refuse;
 use kat_proto::ids::MemberId;
 
-/// The response of a member that is closed for a repair.
+/// The error text of a member that has stopped serving for a repair.
 pub(crate) const UNDER_REPAIR: &str = "the member is being repaired";
 
-/// How often refused requests are logged: their senders repeat them ten times a second.
+/// The minimum interval between logged rejections: senders retry ten times a second.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// How long such requests may come from members that are not in the list, without a warning.
+/// How long requests from members missing from the member list are rejected without a warning.
 const UNKNOWN_MAX: Duration = Duration::from_secs(5);
 
-/// etcd's refusal of a stream for a member that is not in the list.
+/// etcd's error text for a stream request from a member that is not in the member list.
 pub(super) const UNKNOWN_SENDER: &str = "error sender not found";
 
-/// An error, as other members expect it.
+/// An error response on the peer port: the HTTP status, and the text that other members expect.
 #[derive(Debug)]
 pub(super) struct Refused(pub(super) StatusCode, pub(super) Cow<'static, str>);
 
@@ -35,7 +35,7 @@ impl Refused {
         Refused(status, Cow::Borrowed(text))
     }
 
-    /// A request that makes no sense.
+    /// Creates a `400 Bad Request` response.
     pub(super) fn bad(text: &'static str) -> Refused {
         Refused::new(StatusCode::BAD_REQUEST, text)
     }
@@ -47,7 +47,7 @@ impl IntoResponse for Refused {
     }
 }
 
-/// Logs refused requests, but not each.
+/// A rate-limited log of rejected peer requests.
 #[derive(Default)]
 pub(super) struct RefusalLog(Mutex<State>);
 
@@ -55,7 +55,7 @@ pub(super) struct RefusalLog(Mutex<State>);
 struct State {
     last: Option<Instant>,
     unlogged: u64,
-    /// The first and the last request of a series from unknown members.
+    /// The times of the first and the latest request in the current series from unknown members.
     unknown: Option<(Instant, Instant)>,
 }
 
@@ -63,7 +63,7 @@ impl RefusalLog {
     /// Logs a refused request, unless another one was logged just before.
     pub(super) fn add(&self, refused: &Refused, headers: &HeaderMap) {
         let mut state = self.0.lock();
-        // A new member calls before all others have learnt of it, and the other way round.
+        // A new member connects before all other members know of it, and the other way round.
         if refused.1 == UNKNOWN_SENDER {
             let now = Instant::now();
             let ongoing = state.unknown.filter(|(_, last)| now < *last + LOG_EVERY);
@@ -97,10 +97,10 @@ impl RefusalLog {
     }
 }
 
-/// Logs that a member which is not in the list cannot be answered, but not each time.
+/// A rate-limited log of failed sends to a member that is not in the member list.
 ///
-/// A new member gets the list only after the raft leader has its answers. Until then it opens no
-/// stream whose failure would be logged, and refuses those of the others.
+/// A new member gets the list only after its responses reach the raft leader. Until then it opens
+/// no stream whose failure would be logged, and rejects the streams of other members.
 #[derive(Default)]
 pub(super) struct FailureLog(Mutex<Option<Instant>>);
 

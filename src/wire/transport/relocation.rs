@@ -1,10 +1,10 @@
 //! Reaches a member at other URLs than those in the list of members.
 //!
-//! The list changes only through the log, and a member that has moved may be needed for the
-//! quorum that changes it, or may need a snapshot first. So the program that runs a member can
-//! name other URLs. They are used, in memory only, if the member answers there and no longer at
-//! its previous ones. The second condition keeps a copy of a data directory from taking the place
-//! of the running original (`known.rs`).
+//! The list changes only through the log, and a member that has moved may be needed for the quorum
+//! that changes the list, or may need a snapshot first. So the program that runs a member can
+//! supply other URLs. They are used, in memory only, if the member answers there and no longer at
+//! its previous URLs. The second condition keeps a copy of a data directory from replacing the
+//! running original (`known.rs`).
 
 use std::io;
 use std::time::Duration;
@@ -28,14 +28,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Transport {
-    /// Returns the URLs at which this member dials another one; none if it is not in the list.
+    /// Returns the URLs at which this member dials a peer; empty if the peer is not a member.
     #[doc(hidden)]
     pub fn dialled_urls(&self, member: MemberId) -> Vec<String> {
         self.urls(member).unwrap_or_default()
     }
 
-    /// Posts JSON to a URL. Returns the member of this cluster that answers there, and its
-    /// response unless it refuses the request or does not have the route.
+    /// POSTs JSON to a peer URL. Returns the ID of the member that answers there, and the response
+    /// body, which is `None` if the request fails or the member lacks the route.
     ///
     /// # Errors
     /// No member of this cluster answers there.
@@ -46,7 +46,7 @@ impl Transport {
         path: &'static str,
         json: Vec<u8>,
     ) -> io::Result<(MemberId, Option<Bytes>)> {
-        // The routes of the program that runs a member do not name it in their responses.
+        // Probe first: the responses of the embedding program's routes do not name the member.
         let member = self.probe(url).await?;
         let head = request(Method::POST).header(CONTENT_TYPE, JSON);
         let answer = self
@@ -56,8 +56,8 @@ impl Transport {
         Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
     }
 
-    /// Dials a member at these URLs from now on if it has moved there, until its row in the list
-    /// changes. Returns whether this member reaches it; `None` if it is not in the list.
+    /// Switches to these URLs for a member if it has moved there, until its URLs in the member list
+    /// change. Returns whether the member is reachable; `None` if it is not in the member list.
     #[doc(hidden)]
     pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
         let dialled = self.urls_of(member)?;
@@ -74,7 +74,7 @@ impl Transport {
         Some(at_old || at_new)
     }
 
-    /// Tells whether a member answers at one of these URLs.
+    /// Whether `member` answers at one of these URLs.
     async fn answers(&self, member: MemberId, urls: &[String]) -> bool {
         let found = join_all(urls.iter().map(|url| self.probe(url))).await;
         found.into_iter().flatten().any(|found| found == member)

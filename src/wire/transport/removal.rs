@@ -1,5 +1,5 @@
-//! Finds out that a member cannot take part in its cluster, where its own store cannot show it: it
-//! was removed before it had a snapshot, or the others began with other data.
+//! Detects that this member cannot take part in its cluster, where its own store cannot show that:
+//! it was removed before it received a snapshot, or the other members have a different history.
 
 use std::time::Duration;
 
@@ -10,24 +10,24 @@ use super::outgoing::SILENCE_MAX;
 use super::transport::Transport;
 use kat_proto::kat::peer::Message;
 
-/// How often the members are asked.
+/// How often a member without a snapshot asks its peers whether it was removed.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// After how many of those questions a member logs again that it has heard of no raft leader.
+/// The number of removal checks between two warnings that no raft leader has connected.
 const WARN_EVERY_ASKS: u64 = 6;
 
 /// How often a member checks whether its history can still have a quorum.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
 impl Transport {
-    /// Returns the difference once this member cannot have a quorum, because too many voters began
-    /// with other data.
+    /// Waits until too many voters have a different history for this member to reach a quorum, and
+    /// returns a description of the difference.
     #[doc(hidden)]
     pub async fn diverged(&self) -> String {
         loop {
             let local = self.attached().ok();
             let difference = local.and_then(|local| local.differing.outvote(&local.replica));
-            // Also before it returns: the others need time to see the difference for themselves.
+            // Sleep before returning too: the other members need time to see the difference.
             tokio::time::sleep(COMPARE_EVERY).await;
             if let Some(difference) = difference {
                 return difference;
@@ -35,8 +35,8 @@ impl Transport {
         }
     }
 
-    /// Asks the members at these URLs whether they have removed this one, until it has the store.
-    /// If they have, [`Transport::excluded`] returns.
+    /// Until this member has received its first snapshot, periodically asks the members at these
+    /// URLs whether it was removed. If so, [`Transport::excluded`] returns.
     pub async fn await_store(&self, urls: &[String]) {
         for round in 0_u64.. {
             tokio::time::sleep(ASK_EVERY).await;
@@ -54,8 +54,8 @@ impl Transport {
         }
     }
 
-    /// Sends a message that is for no member: all refuse it, and say so if they have removed its
-    /// sender.
+    /// Sends each URL a raft message without a recipient. Every member rejects it, and the error
+    /// shows whether this member was removed.
     pub(super) async fn ask_whether_removed(&self, urls: &[String]) {
         let Ok(local) = self.attached() else { return };
         let message = Message { from: local.id().0, ..Message::default() }.encode_to_vec();

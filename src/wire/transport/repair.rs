@@ -29,12 +29,12 @@ pub(super) const STORE_PATH: &str = "/kat/store";
 pub(super) const CLAIM: &str = "/kat/replacement";
 pub(super) const CLAIMANT: &str = "/kat/claimant";
 
-/// How long the source keeps its log after a transfer, for the receiver to open the store.
+/// How long the sender keeps its log entries after a transfer, while the receiver opens the store.
 const HOLD_LOG_FOR: Duration = Duration::from_secs(30);
 const FETCH_BYTES_MAX: usize = 1 << 10;
 const CLAIM_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the peer routes of a closed member.
+/// Returns the peer routes of a member that has stopped serving for a repair or replacement.
 pub fn closed_routes(beacon: Arc<Beacon>, identity: Option<Identity>) -> Router {
     type Own = State<Arc<Beacon>>;
     let mut routes = Router::new().route(CLAIMANT, get(async |it: Own| Json(it.introduce())));
@@ -52,7 +52,7 @@ pub fn closed_routes(beacon: Arc<Beacon>, identity: Option<Identity>) -> Router 
 type Source = State<(Transport, Replica)>;
 
 impl Transport {
-    /// Returns the peer routes for the state and the store of a running member.
+    /// Returns the peer routes that serve a running member's repair state and its store.
     #[doc(hidden)]
     pub fn repair_routes(&self, replica: &Replica) -> Router {
         let announce = async |State((own, replica)): Source| Json(states::announce(&own, &replica));

@@ -1,12 +1,12 @@
-//! Keeps the voters of kat and of stock members equal across changes of members.
+//! Keeps kat members and stock etcd members agreed on the voters, across membership changes.
 //!
-//! Each member checks a change against its own list when it applies it, and the list of a stock
-//! member can be wrong (`store/stock/votes.rs`). Above all, older releases list a learner as a
-//! voter once its URLs are updated, and then reject the promotion that kat accepts.
+//! Each member checks a change against its own member list when it applies the change, and a stock
+//! member's list can be wrong (`store/stock/votes.rs`). Above all, older etcd releases list a
+//! learner as a voter once its URLs are updated, and then reject the promotion that kat accepts.
 //!
-//! The same fault is the cure: an update that names the member a learner corrects those lists, and
-//! changes nothing in kat or in newer releases. If a promotion was faster, a second one follows,
-//! which only the members that have rejected the first accept.
+//! The same bug provides the fix: an update that names the member a learner corrects those lists,
+//! and changes nothing in kat or in newer releases. If a promotion came before that update, a
+//! second promotion follows, which only the members that have rejected the first accept.
 
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
 
-/// How long a stock member has to list its members, and the cluster to take a correction.
+/// The timeouts for a stock member to return its member list, and for a correction to be applied.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const CORRECT_WITHIN: Duration = Duration::from_secs(20);
 
-/// Tells whether a release of etcd lists a member with the role that its last update names.
+/// Whether this etcd release overwrites a member's learner flag with the flag in a member update.
 pub fn overwrites_role(version: &str) -> bool {
     Release::parse(version).is_some_and(Release::overwrites_role)
 }
 
-/// The list of a stock member.
+/// The member list as one stock etcd member (`owner`) reports it.
 struct StockList {
     owner: MemberId,
     overwrites_role: bool,
@@ -46,10 +46,10 @@ impl StockList {
 }
 
 impl Transport {
-    /// Makes sure that the stock members that answer will decide on a change as kat does.
+    /// Ensures that the reachable stock members will decide on a membership change as kat does.
     ///
     /// # Errors
-    /// `FailedPrecondition` if one would reject it; the text has the cure.
+    /// `FailedPrecondition` if a stock member would reject the change; the message gives the fix.
     pub(crate) async fn prepare_change(&self, request: &Request) -> Result<(), Status> {
         let Some(replica) = self.compatible_replica() else { return Ok(()) };
         match request {
@@ -67,7 +67,7 @@ impl Transport {
     /// Corrects the lists of older stock members, in which an update has made a learner a voter.
     ///
     /// # Errors
-    /// The cluster takes no changes now.
+    /// The cluster accepts no membership changes now.
     #[doc(hidden)]
     pub async fn correct_roles(&self) -> Result<(), Status> {
         let Some(replica) = self.compatible_replica() else { return Ok(()) };
@@ -108,7 +108,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Refuses the URL of a member that only stock members list.
+    /// Rejects a peer URL that belongs to a leftover member, which only stock members still list.
     async fn check_urls(&self, replica: &Replica, urls: &[String]) -> Result<(), Status> {
         let (lists, reader) = (self.stock_lists(replica).await?, replica.reader());
         let own = reader.members();
@@ -130,8 +130,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Returns the lists of the connected stock members. This member has then applied all changes
-    /// that they include.
+    /// Fetches the member lists of the connected stock members. On return, this member has applied
+    /// all changes that those lists include.
     async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockList>, Status> {
         let ask = async |member: Member| {
             let owner = MemberId(member.id);
@@ -150,7 +150,7 @@ impl Transport {
     }
 }
 
-/// Lists a member as a learner again, and repeats its promotion if it has had one.
+/// Marks a member as a learner again, and repeats its promotion if it was already promoted.
 async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
@@ -173,7 +173,7 @@ async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
     }
 }
 
-/// Puts a change into the log. kat itself may reject it.
+/// Proposes a membership change. A rejection by kat's own store counts as success.
 async fn change(replica: &Replica, request: Request) -> Result<(), Status> {
     let caller = Caller::default();
     match timeout(CORRECT_WITHIN, replica.change_members(&caller, request)).await {

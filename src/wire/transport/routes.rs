@@ -35,17 +35,17 @@ use kat_core::refusals;
 use kat_core::replica::Identity;
 use kat_core::store::FORMAT;
 
-/// The largest request for a checksum.
+/// The size limit of a HashKV request.
 const HASH_REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// The paths that a caller with a revoked certificate may ask: a node of a replaced cluster learns
-/// there that it must stop. Their handler checks for [`Revoked`] itself.
+/// The path prefix that a caller with a revoked certificate may still request: a node of a replaced
+/// cluster learns there that it must stop. The handler checks for [`Revoked`] itself.
 pub const OPEN_TO_REVOKED: &str = "/kat/position/";
 
 type Page = Result<Response, Refused>;
 
 impl Transport {
-    /// The routes for other members.
+    /// Builds the router of the peer port.
     pub(crate) fn routes(&self) -> Router {
         let confirmed = middleware::from_fn_with_state(self.clone(), proof::require);
         let of_raft = Router::new()
@@ -77,7 +77,7 @@ impl Transport {
             .with_state(self.clone())
     }
 
-    /// Keeps requests that are marked as [`Revoked`] from the routes of a router.
+    /// Wraps a router so that requests marked as [`Revoked`] are rejected before any route.
     pub(crate) fn refuse_revoked(&self, routes: Router) -> Router {
         let refusals = Router::new()
             .fallback(refuse)
@@ -96,7 +96,8 @@ async fn divert(State(refusals): State<Router>, request: Request, next: Next) ->
     response
 }
 
-/// A member that was down during its removal learns of it here, and sets its keys aside.
+/// Rejects a request with a revoked certificate. A member that was down during its removal learns
+/// of the removal here, and sets its keys aside.
 async fn refuse(State(transport): State<Transport>, headers: HeaderMap) -> Refused {
     match (transport.attached(), identity::author(&headers)) {
         (Ok(local), Some(sender)) if local.replica.reader().was_removed(sender) => {
@@ -106,7 +107,7 @@ async fn refuse(State(transport): State<Transport>, headers: HeaderMap) -> Refus
     }
 }
 
-/// Says in every response which member of which cluster this is, and which version.
+/// Middleware that adds this member's cluster ID, member ID and versions to every response.
 async fn introduce(State(transport): State<Transport>, request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     if let Ok(local) = transport.attached() {
@@ -121,7 +122,8 @@ async fn introduce(State(transport): State<Transport>, request: Request, next: N
     response
 }
 
-/// Names the cause to a gRPC client: etcd 3.4 and 3.5 served those on the peer port too.
+/// Handles unknown paths. A gRPC client gets an explanation, because etcd 3.4 and 3.5 served
+/// clients on the peer port too.
 async fn unknown(State(transport): State<Transport>, headers: HeaderMap) -> Response {
     if !identity::text(&headers, &CONTENT_TYPE).is_some_and(|it| it.starts_with("application/grpc"))
     {
@@ -135,7 +137,7 @@ async fn unknown(State(transport): State<Transport>, headers: HeaderMap) -> Resp
     tonic::Status::failed_precondition(text).into_http()
 }
 
-/// Tells the time, so that other members can measure the way here, and compare clocks.
+/// Serves `/raft/probing` with the current time, so that peers can measure round trips and drift.
 async fn probe() -> Response {
     let body = json!({ "OK": true, "Now": Timestamp::now().to_string() });
     respond(StatusCode::OK, JSON, body.to_string())
@@ -145,7 +147,7 @@ async fn versions(State(transport): State<Transport>) -> Page {
     Ok(version(transport.attached()?.replica.reader(), Some(FORMAT)))
 }
 
-/// Stock etcd asks this before it joins a cluster of a newer version.
+/// Serves `/downgrade/enabled`, which stock etcd requests before it joins a newer cluster.
 async fn is_downgrading(State(transport): State<Transport>) -> Page {
     let is_downgrading = transport.attached()?.replica.reader().downgrade().is_some();
     Ok(respond(StatusCode::OK, "text/plain", is_downgrading.to_string()))
@@ -154,14 +156,14 @@ async fn is_downgrading(State(transport): State<Transport>) -> Page {
 async fn members(State(transport): State<Transport>) -> Page {
     let local = transport.attached()?;
     let reader = local.replica.reader();
-    // It is read first, so that the list includes at least this entry.
+    // The applied index is read first, so that the list includes at least this entry.
     let applied = reader.applied();
     let mut response = respond(StatusCode::OK, JSON, encode(&reader.members()));
     response.headers_mut().insert(APPLIED, applied.0.into());
     Ok(response)
 }
 
-/// The checksum of the store, with which members find out whether theirs are alike.
+/// Serves `/members/hashkv`: the store's HashKV, with which members compare their stores.
 async fn hash(State(transport): State<Transport>, request: Request) -> Page {
     let local = transport.attached()?;
     let cluster = identity::text(request.headers(), &CLUSTER).filter(|id| !id.is_empty());
@@ -171,7 +173,7 @@ async fn hash(State(transport): State<Transport>, request: Request) -> Page {
     let body = read(request.into_body(), HASH_REQUEST_BYTES_MAX).await?;
     let HashRequest { revision } = serde_json::from_slice(&body)
         .map_err(|_why| Refused::bad("error unmarshalling request"))?;
-    // It reads the whole store: one after the other.
+    // A hash reads the whole store, so only one runs at a time.
     let _turn = local.hashes.acquire().await;
     let replica = local.replica.clone();
     let hashed = run_blocking(move || replica.read_whole(|it| it.hash_kv(revision))).await;

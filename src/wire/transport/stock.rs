@@ -9,11 +9,11 @@ use super::identity::{self, OTHER_VERSION};
 use kat_core::store::stock::{Release, is_etcd_entry};
 use kat_proto::kat::peer::{EntryType, Message, MessageType};
 
-/// The oldest release that kat mixes with, and the first that it does not know.
+/// The oldest etcd release that can share a cluster with kat, and the first that is too new.
 const OLDEST: Release = Release([3, 5, 16]);
 const TOO_NEW: Release = Release([3, 8, 0]);
 
-/// The program of a member, as its `/version` shows it.
+/// The program that a member runs, kat or stock etcd, according to its `/version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Program {
     /// Stock etcd of this version.
@@ -37,13 +37,13 @@ impl Program {
 /// Checks that kat can be in one cluster with stock etcd of a version.
 ///
 /// # Errors
-/// The text says which versions it can.
+/// The version is unsupported. The message names the supported versions.
 pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
     let refusal = format!("etcd {version} is not supported beside kat");
     let Some(release) = Release::parse(version).filter(|it| (OLDEST..TOO_NEW).contains(it)) else {
         return Err(format!("{refusal}, only {OLDEST} to 3.7"));
     };
-    // kat would have to skip the same checks to get the same results.
+    // Older releases skip some auth checks, and kat would have to skip them too to agree.
     let first = release.first_with_all_auth_checks();
     if is_auth_on && release < first {
         return Err(format!("{refusal} while authentication is on: install {first} or later"));
@@ -63,7 +63,7 @@ pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
     check_stock_version(version, false).or(Err(OTHER_VERSION))
 }
 
-/// Tells whether a message has an entry that only kat reads.
+/// Whether a raft message has an entry in kat's format, which stock etcd cannot read.
 pub(super) fn has_own_entries(message: &Message) -> bool {
     matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose)
         && message.entries.iter().any(|entry| match entry.r#type() {

@@ -22,7 +22,8 @@ use kat_core::replica::Identity;
 use kat_proto::ids::{ClusterId, LogIndex};
 use kat_upkeep::Responder;
 
-/// Reads the response of `/members`. The error is `ResourceBusy` if the member is not open.
+/// Parses a `/members` response. The error is `ResourceBusy` if the member is starting, stopping or
+/// being repaired.
 pub(super) fn responder(Answer { status, headers, body }: &Answer) -> io::Result<Responder> {
     if *status == StatusCode::SERVICE_UNAVAILABLE {
         let is_repaired = body.starts_with(UNDER_REPAIR.as_bytes());
@@ -46,8 +47,8 @@ pub(super) fn responder(Answer { status, headers, body }: &Answer) -> io::Result
 }
 
 impl Transport {
-    /// Tells whether the member at a peer URL has removed this one, and revoked its certificate.
-    /// One that is replacing itself is removed too, and keeps its certificate.
+    /// Whether the member at a peer URL has removed this member and revoked its certificate. A
+    /// member that is replacing itself is removed too, but keeps its certificate.
     #[doc(hidden)]
     pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
         let head = request(Method::GET).header(FROM, identity::hex(own.member.0));
@@ -59,7 +60,8 @@ impl Transport {
             })
     }
 
-    /// Reads a route of the process that serves a peer URL; `None` if it has no such route.
+    /// Sends a GET request to `path` at a peer URL, and returns the body; `None` if there is no
+    /// such route.
     ///
     /// # Errors
     /// Nothing answers within `limit`, or the request is refused.
@@ -73,7 +75,8 @@ impl Transport {
         body_of(self.survey(url, path, limit).await?)
     }
 
-    /// The same with the proof that a member asks. The URL must be that of a member.
+    /// Reads a route as `read_route` does, with this member's secret as proof of membership. The
+    /// URL must belong to a member.
     ///
     /// # Errors
     /// Nothing answers within `limit`, or the request is refused.
@@ -98,7 +101,7 @@ impl Transport {
         self.exchange(url, path, (request(Method::GET), Body::empty()), limit, LONG_BYTES_MAX).await
     }
 
-    /// Sends a request to a peer URL, and reads a response of at most so many bytes.
+    /// Sends a request to a peer URL, and reads a response of at most `bytes_max` within `limit`.
     pub(super) async fn exchange(
         &self,
         url: &str,

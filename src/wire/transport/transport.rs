@@ -42,40 +42,41 @@ use kat_proto::kat::peer::{Message, MessageType};
 use kat_upkeep::Beacon;
 use kat_upkeep::replacement::check_stores;
 
-/// How long the tasks may take to end.
+/// How long `stop` waits for a snapshot import, and then for the connection tasks, to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a reconnection waits for the streams. Those that are late go on by themselves.
+/// How long `reconnect` waits for the streams to reopen. Late streams finish in the background.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Members that are not in the list here and that may get answers. This member is behind,
-/// and a few have joined since.
+/// The most senders outside the member list that this member responds to. A lagging member does not
+/// know the few members that have joined since.
 const CORRESPONDENTS_MAX: usize = 8;
 
-/// Messages that are received one by one at a time; further requests wait.
+/// The most large POSTed raft messages that are read concurrently; further requests wait.
 const BODIES_MAX: usize = 16;
 
-/// Unknown senders that are asked at a time whether they run kat. Further ones are refused, and
-/// try again.
+/// The most concurrent checks of whether an unknown sender runs kat. Further senders are rejected,
+/// and retry.
 pub(super) const LOOKUPS_MAX: usize = 16;
 
-/// The name of other senders in metrics.
+/// The metric label for senders that are not in the member list.
 pub(super) const UNKNOWN: &str = "unknown";
 
-/// What the connections need besides the replica.
+/// The options of the peer transport's outgoing connections.
 #[derive(Clone, Debug)]
 pub struct TransportOptions {
-    /// For members with `https` URLs; without it, they cannot be reached.
+    /// The TLS settings, without which members with `https` URLs cannot be reached.
     pub tls: Option<ClientTls>,
-    /// The address that connections come from; without it, the system chooses one.
+    /// The source address of outgoing connections; with `None`, the system chooses it.
     pub local: Option<IpAddr>,
 }
 
-/// The connections to the other members; a clone is the same.
+/// The peer transport: this member's connections to the other members. Clones share all state.
 ///
-/// - It is made before the replica, which sends through it, and gets the replica with
-///   [`Transport::attach`]. Until then messages are lost.
-/// - It has a thread of its own: heartbeats wait for turns of the driver, and for no client.
+/// - The transport is created before the replica, which sends through it, and gets the replica with
+///   [`Transport::attach`]. Until then messages are dropped.
+/// - The transport has its own thread, so heartbeats wait only for the raft driver, never for a
+///   client.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -96,12 +97,12 @@ struct Shared {
 struct Members {
     local: Arc<Local>,
     peers: BTreeMap<MemberId, Peer>,
-    /// Members that sent something and that the list here does not have yet.
+    /// The send queues for members that have sent a request, but are not in the member list yet.
     correspondents: VecDeque<(MemberId, Arc<Queue>)>,
 }
 
 impl Members {
-    /// Whether messages to a member have a way already.
+    /// Whether `id` is this member, or already has a send queue.
     fn knows(&self, id: MemberId) -> bool {
         id == self.local.id()
             || self.peers.contains_key(&id)
@@ -121,7 +122,7 @@ impl Drop for OwnRuntime {
 }
 
 impl Transport {
-    /// Starts the thread of the connections.
+    /// Creates the transport, and starts its thread.
     ///
     /// # Errors
     /// The system refuses a thread.
@@ -152,7 +153,7 @@ impl Transport {
         Ok(Transport { shared: Arc::new(shared) })
     }
 
-    /// Connects to the members that the replica knows, from now on.
+    /// Attaches the replica, and keeps connections to the members in its member list from now on.
     pub fn attach(&self, replica: Replica) {
         let shared = &self.shared;
         let local = Arc::new(Local {
@@ -184,7 +185,7 @@ impl Transport {
         shared.tasks.spawn(async move { transport.follow(&local.replica, known).await });
     }
 
-    /// Follows the list of members until the replica stops.
+    /// Updates the peers on each change of the member list, until the replica stops.
     async fn follow(&self, replica: &Replica, mut known: Vec<pb::Member>) {
         while let Some(now) = replica.members_changed(&known).await {
             self.update(&now);
@@ -218,8 +219,9 @@ impl Transport {
                 }
             }
         }
-        // A member that was a correspondent until now stays reachable, and keeps its messages: a
-        // new member proposes to the leader as soon as its snapshot has brought the list.
+        // A sender that has just entered the member list stays reachable, and keeps its queued
+        // messages: a new member proposes to the leader as soon as its snapshot has brought the
+        // list.
         correspondents.retain(|(id, queue)| {
             let Some(peer) = peers.get(id) else { return true };
             if !local.replica.reader().is_compatible() {
@@ -232,7 +234,7 @@ impl Transport {
         });
     }
 
-    /// The sender of a request, what is known of it, and its URLs, if it is in the list of members.
+    /// Returns the ID, recorded state and URLs of a request's sender, if it is in the member list.
     fn listed(&self, headers: &HeaderMap) -> Option<(MemberId, Arc<Known>, Arc<Urls>)> {
         let id = identity::author(headers)?;
         self.with_peer(id, |peer| (id, Arc::clone(&peer.known), Arc::clone(&peer.urls)))
@@ -253,7 +255,7 @@ impl Transport {
         known::runs_kat(&local.client, headers, &url.unwrap_or_default()).await
     }
 
-    /// Checks that a request comes from the process that runs its member, if the list has it.
+    /// Checks that a request from a listed member comes from that member's process, not a copy.
     pub(super) async fn recognise(
         &self,
         local: &Local,
@@ -263,7 +265,7 @@ impl Transport {
         known::admit(local, id, (&known, &urls), identity::process(headers)).await
     }
 
-    /// Remembers what the sender of a request promises with the message in it.
+    /// Records the append acknowledgement in a POSTed message, for the detection of copied members.
     pub(super) fn heard_posted(&self, local: &Local, headers: &HeaderMap, message: &Message) {
         if let Some((_, known, _)) = self.listed(headers)
             && let Some(process) = identity::process_of(headers, MemberId(message.from))
@@ -272,8 +274,8 @@ impl Transport {
         }
     }
 
-    /// Remembers where the sender of a request can be reached, if the list of members does
-    /// not say it: this member may be behind, and raft has to answer.
+    /// Opens a send queue to a request's sender if the sender is not in the member list: this
+    /// member may be lagging, and raft must be able to respond.
     pub(super) fn learn(&self, headers: &HeaderMap) {
         let Some((id, urls)) = identity::sender(headers) else { return };
         {
@@ -298,9 +300,9 @@ impl Transport {
         correspondents.push_back((id, queue));
     }
 
-    /// Stops all connections, and gives the replica back.
+    /// Stops all connections, and releases the transport's handle to the replica.
     pub async fn stop(&self) {
-        // The import of a store that is arriving closes its engine before the process ends.
+        // Let a running snapshot import close its engine before the process exits.
         tokio::time::timeout(STOP_TIMEOUT, self.refuse_snapshots()).await.ok();
         self.detach();
         if tokio::time::timeout(STOP_TIMEOUT, self.shared.tasks.running.wait()).await.is_err() {
@@ -316,8 +318,8 @@ impl Transport {
         drop(self.shared.members.write().take());
     }
 
-    /// Returns when another member says that this one was removed from the cluster, of which its
-    /// own store may never hear, or that this process has no right to run it.
+    /// Waits until a peer reports that this member was removed, which its own store may never
+    /// learn, or that this process runs on a copied or outdated data directory.
     pub async fn excluded(&self) -> Exclusion {
         let mut said = self.shared.excluded.subscribe();
         match said.wait_for(Option::is_some).await.map(|why| *why) {
@@ -326,51 +328,52 @@ impl Transport {
         }
     }
 
-    /// Bytes of the last snapshot from the raft leader that have arrived, and about how many it
-    /// has; `None` if there was none.
+    /// Returns the received bytes and the estimated total bytes of the latest snapshot from the
+    /// raft leader; `None` if there was no snapshot.
     pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
         let members = self.shared.members.read();
         let progress = members.as_ref()?.local.arrivals.progress();
         Some(progress).filter(|(_, size)| *size > 0)
     }
 
-    /// Takes no snapshots any more. When this returns, none is being put into use, so the files
-    /// of the member can be removed once it has stopped.
+    /// Rejects all further snapshots. After this call no snapshot is being installed, so the
+    /// member's files can be removed once it has stopped.
     pub async fn refuse_snapshots(&self) {
         if let Ok(local) = self.attached() {
             local.arrivals.close().await;
         }
     }
 
-    /// The term and the index up to which a member has promised to keep votes and log entries, as
-    /// far as this process knows. A process of the member that has less is refused.
+    /// Returns the highest term and index that a member has voted in or acknowledged, as far as
+    /// this process knows. A new process of that member whose log is behind them is rejected.
     pub fn promised(&self, member: MemberId) -> (Term, LogIndex) {
         self.with_peer(member, |peer| peer.known.promised()).unwrap_or_default()
     }
 
-    /// Since when a member is connected; `None` if it is not.
+    /// Returns since when a member is connected; `None` if it is not.
     pub fn active_since(&self, member: MemberId) -> Option<Instant> {
         self.with_peer(member, |peer| peer.activity.since())?
     }
 
-    /// The same, from the first connection in either direction.
+    /// Returns since when a member is connected, counted from the first connection in either
+    /// direction; `None` if it is not connected.
     pub(crate) fn connected_since(&self, member: MemberId) -> Option<Instant> {
         self.with_peer(member, |peer| peer.activity.since_either())?
     }
 
-    /// Since when a member is no longer connected; `None` if it is, or never was.
+    /// Returns when a member's connection was lost; `None` if it is connected, or never was.
     pub fn lost_since(&self, member: MemberId) -> Option<Instant> {
         self.with_peer(member, |peer| peer.activity.lost())?
     }
 
-    /// Whether this member is sending its store to another one. A new member connects only after
-    /// it has the store, which tells it where the others are.
+    /// Whether this member is sending a snapshot to `member`. A new member connects only after it
+    /// has the snapshot, which contains the member list.
     pub fn sends_store_to(&self, member: MemberId) -> bool {
         self.with_peer(member, |peer| !peer.uploads.is_empty()).unwrap_or(false)
     }
 
-    /// The messages of a channel, for a connection that a member has opened; `None` if it is
-    /// not in the list of members.
+    /// Returns the response body for a stream that a member has opened; `None` if the member is not
+    /// in the member list.
     pub(super) fn connect(
         &self,
         member: MemberId,
@@ -380,16 +383,16 @@ impl Transport {
         self.with_peer(member, |peer| peer.connect(channel, is_stock))
     }
 
-    /// The name of a member in metrics. A sender may call itself anything, so only those in
-    /// the list have one.
+    /// Returns a member's label in metrics. A sender can claim any ID, so only listed members get
+    /// their own label.
     pub(super) fn name(&self, member: MemberId) -> String {
         self.with_peer(member, |_| member.to_string()).unwrap_or_else(|| UNKNOWN.to_owned())
     }
 
-    /// The peer URLs of a member, the one that works first.
+    /// Returns a member's peer URLs, starting with the URL in use.
     ///
     /// # Errors
-    /// It is not in the list.
+    /// The member is not in the member list.
     pub(super) fn urls(&self, member: MemberId) -> Result<Vec<String>, Status> {
         Ok(self.urls_of(member).ok_or(refusals::NO_LEADER)?.all())
     }
@@ -399,13 +402,13 @@ impl Transport {
         self.with_peer(member, |peer| Arc::clone(&peer.urls))
     }
 
-    /// Calls a function with another member, if it is listed.
+    /// Calls `work` with the `Peer` of a member; `None` if the member is not a listed peer.
     fn with_peer<T>(&self, member: MemberId, work: impl FnOnce(&Peer) -> T) -> Option<T> {
         self.shared.members.read().as_ref()?.peers.get(&member).map(work)
     }
 
-    /// Replaces the connections that this member has opened, so that both sides show and verify
-    /// their present certificates. No message is lost.
+    /// Replaces the connections that this member has opened, so that both sides present and verify
+    /// their current certificates. No message is lost.
     #[doc(hidden)]
     pub async fn reconnect(&self) {
         tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
@@ -417,7 +420,7 @@ impl Transport {
         &self.shared.queries
     }
 
-    /// Sends requests to members, before it is attached too.
+    /// Returns the HTTP client for peers, which also works before the transport is attached.
     pub(super) fn client(&self) -> Arc<Client> {
         Arc::clone(&self.shared.client)
     }
@@ -428,14 +431,14 @@ impl Transport {
         &self.shared.beacon
     }
 
-    /// This member, while it is attached.
+    /// Returns this member's state, or a 503 error while no replica is attached.
     pub(super) fn attached(&self) -> Result<Arc<Local>, Refused> {
         let members = self.shared.members.read();
         let local = members.as_ref().map(|members| Arc::clone(&members.local));
         local.ok_or_else(|| Refused::new(StatusCode::SERVICE_UNAVAILABLE, "not ready"))
     }
 
-    /// Runs the tasks of connections.
+    /// Returns the tokio runtime on which the peer connections run.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.shared.tasks.runtime
     }
@@ -452,13 +455,14 @@ impl Transport {
         self.shared.metrics.gather()
     }
 
-    /// Tells whether a member ran stock etcd when it last answered.
+    /// Whether a member ran stock etcd when it last answered.
     #[doc(hidden)]
     pub fn runs_stock(&self, member: MemberId) -> bool {
         self.with_peer(member, |peer| peer.known.is_stock()).unwrap_or(false)
     }
 
-    /// Tells whether this member started recently, and reaches a stock one that has not called it.
+    /// Whether this member started less than `within` ago, and is connected to a stock etcd member
+    /// that has not opened its stream to this member yet.
     pub(crate) fn awaits_stock_call(&self, within: Duration) -> bool {
         let awaits = |peer: &Peer| {
             peer.activity.since().is_some() && peer.known.is_stock() && !peer.has_called()
@@ -467,7 +471,7 @@ impl Transport {
             && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
     }
 
-    /// Tells whether another member of kat has no stream open to this one.
+    /// Whether `member`, unless it runs stock etcd, has no stream open to this member.
     pub(crate) fn awaits_call_of(&self, member: MemberId) -> bool {
         self.with_peer(member, |peer| !peer.known.is_stock() && !peer.has_called()).unwrap_or(false)
     }
@@ -481,7 +485,7 @@ impl Transport {
         connected.filter_map(|peer| peer.known.stock_release()).min()
     }
 
-    /// Tells whether all other members ran kat when they last answered.
+    /// Whether all other members ran kat when they last answered.
     #[doc(hidden)]
     pub fn all_run_kat(&self) -> bool {
         let members = self.shared.members.read();

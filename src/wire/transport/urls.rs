@@ -2,15 +2,15 @@
 
 use parking_lot::Mutex;
 
-/// The URLs that a member advertises now.
+/// A member's peer URLs, and which of them is in use.
 #[derive(Debug, Default)]
 pub(super) struct Urls(Mutex<List>);
 
 #[derive(Debug, Default)]
 struct List {
-    /// The URLs in the list of members.
+    /// The member's URLs according to the member list.
     listed: Vec<String>,
-    /// The same, or those to which the member has moved since.
+    /// The URLs to dial: the listed URLs, or those to which the member has moved since.
     urls: Vec<String>,
     used: usize,
 }
@@ -22,7 +22,7 @@ impl From<Vec<String>> for Urls {
 }
 
 impl Urls {
-    /// Takes the URLs from the list of members.
+    /// Sets the URLs from the member list. If they have changed, this also ends a relocation.
     pub(super) fn update(&self, urls: &[String]) {
         let mut list = self.0.lock();
         if list.listed != urls {
@@ -41,7 +41,7 @@ impl Urls {
         is_unchanged
     }
 
-    /// All of them, the one that is used first.
+    /// Returns all URLs, starting with the URL in use.
     pub(super) fn all(&self) -> Vec<String> {
         let list = self.0.lock();
         let mut urls = list.urls.clone();
@@ -49,13 +49,13 @@ impl Urls {
         urls
     }
 
-    /// The one to use.
+    /// Returns the URL in use; `None` if the member has no URLs.
     pub(super) fn used(&self) -> Option<String> {
         let list = self.0.lock();
         list.urls.get(list.used).cloned()
     }
 
-    /// One did not work: the next one is used, unless that has changed already.
+    /// Records that `url` has failed, and switches to the next URL if `url` is still in use.
     pub(super) fn failed(&self, url: &str) {
         let mut list = self.0.lock();
         if list.urls.get(list.used).is_some_and(|used| used == url) {

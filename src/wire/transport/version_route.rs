@@ -7,10 +7,10 @@ use crate::net::respond::{JSON, respond};
 use crate::net::version::ETCD_VERSION;
 use kat_core::store::Reader;
 
-/// Returns the versions of the server and the cluster. Other members also get the newest storage
-/// format that this one knows.
+/// Builds the `/version` response with the server and cluster versions. Peers also get `format`,
+/// the newest storage format that this member supports.
 ///
-/// For them, the cluster version is unparsable on purpose, unless the cluster is compatible. Stock
+/// For peers, the cluster version is unparsable on purpose, except in the compatible phase. Stock
 /// etcd reads it before it joins, and then refuses to start instead of crashing at the first entry.
 pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
     let cluster = reader.cluster_version();

@@ -30,21 +30,21 @@ use kat_proto::report::causes;
 
 /// The pause between two probes of a member.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// The longest pause for a member that rejects probes, and logs each one.
+/// The longest pause between probes of a member that rejects them, since it logs each rejection.
 const OPAQUE_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// When a probe is late, and how much longer it may take.
+/// The time after which a probe counts as late, and the extra time until it times out.
 const LATE_AFTER: Duration = Duration::from_secs(1);
 const LATE_MAX: Duration = Duration::from_secs(3);
-/// How long one member must fail and another serve before open calls leave the first.
+/// How long a member must be down, and another serving, before the first one's calls are ended.
 const LEAVE_AFTER: Duration = Duration::from_secs(3);
 
-/// The result of the last probe, from the best to the worst.
+/// A member's state according to its last probe. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     Serving,
     /// The first probe has not ended.
     Unknown,
-    /// The member accepts connections but no probe: it demands a client certificate, for example.
+    /// The member accepts connections but rejects probes, for example for lack of a certificate.
     Opaque,
     Late,
     /// The member responds with an error, usually because it has no leader.
@@ -61,19 +61,19 @@ impl State {
     }
 }
 
-/// The members behind a proxy.
+/// The members that a proxy forwards to, with their probed health.
 pub struct Backends {
     /// Each member, with the task that probes it.
     all: Mutex<Vec<(Arc<Backend>, AbortOnDropHandle<()>)>>,
     tls: Option<ClientTls>,
-    /// Whether the proxy only passes bytes on, and so does not know what the members demand.
+    /// Whether the proxy only forwards bytes, and so does not know the members' TLS requirements.
     is_blind: bool,
     changes: watch::Sender<()>,
 }
 
-/// A member behind a proxy.
+/// One member that a proxy forwards to.
 pub struct Backend {
-    /// Its client URL, which may lack the scheme.
+    /// The member's client URL, which may lack the scheme.
     pub url: String,
     health: Mutex<Health>,
 }
@@ -90,14 +90,14 @@ impl Backend {
         self.health.lock().state
     }
 
-    /// Returns a token that is cancelled when open calls must leave this member.
+    /// Returns a token that is cancelled when the open calls to this member must be ended.
     pub fn left(&self) -> CancellationToken {
         self.health.lock().left.clone()
     }
 }
 
 impl Health {
-    /// Notes a state, and returns the former one.
+    /// Sets the state, and returns the previous state.
     fn set(&mut self, state: State, now: Instant) -> State {
         if state.is_down() != self.state.is_down() {
             self.since = now;
@@ -116,8 +116,8 @@ impl Backends {
         Backends::start(urls, tls, false)
     }
 
-    /// Begins to probe members whose clients bring their own TLS. A probe carries no secret, so it
-    /// accepts any certificate.
+    /// Begins to probe members for a proxy that only forwards bytes, whose clients do their own
+    /// TLS. A probe carries no secret, so it accepts any certificate.
     pub fn blind(urls: &[String]) -> Arc<Backends> {
         Backends::start(urls, ClientTls::anonymous(None).ok(), true)
     }
@@ -129,7 +129,7 @@ impl Backends {
         backends
     }
 
-    /// Uses these URLs from now on, and returns whether they are others than before.
+    /// Replaces the members' URLs, and returns whether the set of URLs has changed.
     pub(crate) fn replace(self: &Arc<Self>, urls: &[String]) -> bool {
         let mut all = self.all.lock();
         let before = all.len();
@@ -147,8 +147,8 @@ impl Backends {
         kept != before || kept != all.len()
     }
 
-    /// Returns the members, the best first. Among equals the order stays, so that calls do not
-    /// move back to a member that has failed. Waits for first probes while none serves.
+    /// Returns the members, best state first. The sort is stable, so that calls do not move back to
+    /// a member that has failed. While no member serves, waits for the first probes to finish.
     pub async fn ranked(&self) -> Vec<Arc<Backend>> {
         let mut changes = self.changes();
         loop {
@@ -164,7 +164,7 @@ impl Backends {
         }
     }
 
-    /// Notes that a member has reported no leader, and returns whether another one serves.
+    /// Marks a member without a leader as failing. Returns whether another member serves.
     pub(crate) fn can_replace(&self, leaderless: &Backend, why: &str) -> bool {
         self.report(leaderless, State::Failing, why);
         self.all.lock().iter().any(|(backend, _)| backend.state() == State::Serving)
@@ -175,12 +175,13 @@ impl Backends {
         self.changes.subscribe()
     }
 
-    /// Makes a channel for calls of the proxy itself.
+    /// Opens a gRPC channel to a member, for the proxy's own calls.
     pub(crate) fn channel(&self, url: &str) -> Result<Channel, Status> {
         connect_to(url, self.tls.as_ref()).map_err(|why| Status::internal(why.to_string()))
     }
 
-    /// Notes the state of a member, and ends the calls on others that it can replace.
+    /// Records a member's state. If the member has been serving for a while, ends the open calls to
+    /// members that have been down for a while.
     pub(crate) fn report(&self, backend: &Backend, state: State, why: &str) {
         self.report_at(backend, state, why, Instant::now());
     }
@@ -214,12 +215,12 @@ impl Backends {
 struct Prober {
     backend: Arc<Backend>,
     tls: Option<ClientTls>,
-    /// The URLs that the member may have; the first is tried next.
+    /// The member's candidate URLs, which differ in their scheme; the first is tried next.
     urls: Vec<String>,
     channel: Option<Channel>,
     is_blind: bool,
-    /// Whether a failed handshake says nothing about the member: it has not responded to a probe
-    /// since its start.
+    /// Whether a failed handshake says nothing about the member's health, because the member has
+    /// not answered any probe since it started.
     may_be_opaque: bool,
 }
 
@@ -234,7 +235,7 @@ impl Prober {
         Prober { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
     }
 
-    /// Probes once, and returns the state with its reason. `on_late` is called meanwhile.
+    /// Probes once, and returns the state with its reason. Calls `on_late` if the probe is slow.
     async fn probe(&mut self, on_late: impl FnOnce()) -> (State, String) {
         let connect = || connect_to(&self.urls[0], self.tls.as_ref());
         let channel = match self.channel.take().map_or_else(connect, Ok) {
@@ -304,7 +305,7 @@ async fn keep_probing(backends: Weak<Backends>, mut prober: Prober) {
 }
 
 /// Succeeds if a member can serve a linearizable read. A member checks permissions after it has
-/// reached the quorum, so a refusal for the lack of a user is a success.
+/// reached a quorum, so an authentication or permission error counts as success.
 pub(crate) async fn read(channel: Channel) -> Result<(), Status> {
     let range = pb::RangeRequest { key: "a".into(), count_only: true, ..Default::default() };
     let mut request = tonic::Request::new(range);
@@ -316,7 +317,7 @@ pub(crate) async fn read(channel: Channel) -> Result<(), Status> {
     }
 }
 
-/// Returns the text of the innermost source; the outer ones only say that a call failed.
+/// Returns the message of an error's innermost source; outer errors only say that a call failed.
 pub(crate) fn reason(error: &(dyn Error + 'static)) -> String {
     causes(error).last().map(ToString::to_string).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! [`Forwarder`]: passes gRPC calls on to the members of a cluster, for a proxy.
 //!
-//! A call that certainly was not executed goes to the next member, and waits for one if there is
-//! none. Any other call that fails is not repeated.
+//! A call that was certainly not executed is retried on the next member, and waits if no member is
+//! available. Any other failed call is not retried.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,27 +32,28 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use kat_proto::report::causes;
 
-/// How long a call of the proxy itself may take.
+/// The timeout of the proxy's own calls.
 const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a call waits for a member that takes it, unless its client gives up earlier.
+/// How long a forwarded call waits for a member to accept it, unless the client gives up earlier.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pause before all members are tried again, unless one changes its state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Calls that concern one member. They stay with it: a defragmentation makes etcd fail probes.
+/// The path prefix of calls that concern one member. These calls are not ended when the member
+/// fails its probes, which etcd does during a defragmentation.
 const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-/// The error of the calls on a member that the proxy has left.
+/// The error message for calls that the proxy ends because their member is down.
 const LEFT: &str = "the member cannot serve";
 
-/// The connections to the members.
+/// Forwards gRPC calls to the healthiest member, over connections that all clients share.
 pub(crate) struct Forwarder {
     connections: legacy::Client<Connector, Body>,
     backends: Arc<Backends>,
-    /// Held during a check, so that any number of them needs one connection.
+    /// Serialises health checks, so that any number of them needs only one connection at a time.
     check: Mutex<()>,
 }
 
-/// A call that a member has not answered.
+/// The failure of one attempt to forward a call to a member.
 struct Failed {
     status: Status,
     /// Whether the member has stated that it did not execute the call.
@@ -60,7 +61,7 @@ struct Failed {
 }
 
 impl Forwarder {
-    /// Calls go to these endpoints, of which there must be one.
+    /// Creates a forwarder to these endpoints, of which there must be at least one.
     pub(crate) fn new(endpoints: &[String], tls: Option<ClientTls>) -> Forwarder {
         let connector = Connector { tls: tls.as_ref().map(ClientTls::for_grpc), local: None };
         let connections = http2::proxy_client().build(connector);
@@ -68,7 +69,7 @@ impl Forwarder {
         Forwarder { connections, backends: Backends::new(&urls, tls), check: Mutex::default() }
     }
 
-    /// Passes on a call with its metadata, and returns the response while it is still read.
+    /// Forwards a call with its metadata, and returns the response with its body still streaming.
     pub(crate) async fn call(&self, request: Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
         let (body, begin) = (Replay::new(body), Instant::now());
@@ -133,7 +134,7 @@ impl Forwarder {
         Ok(response.map(|body| Body::new(Relayed { body: Some(body), left, backends, backend })))
     }
 
-    /// Whether a member answers a linearizable read; the error has the reason.
+    /// Succeeds if some member serves a linearizable read; otherwise the error gives the reason.
     pub(crate) async fn check(&self) -> Result<(), Status> {
         let _check = self.check.lock().await;
         let mut outcome = Err(no_endpoints());
@@ -146,8 +147,8 @@ impl Forwarder {
         outcome
     }
 
-    /// Asks the cluster for the client URLs of its members, and uses them from now on. Returns
-    /// them if they have changed.
+    /// Fetches the voters' client URLs from the cluster, and forwards to them from now on. Returns
+    /// the URLs if they have changed.
     pub(crate) async fn update(&self) -> Result<Option<Vec<String>>, Status> {
         let mut client = ClusterClient::new(self.channel().await?);
         let list =
@@ -164,7 +165,7 @@ impl Forwarder {
     }
 }
 
-/// Limits the time of a call of the proxy itself.
+/// Runs one of the proxy's own calls with the timeout `OWN_CALL_TIMEOUT`.
 pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let outcome = timeout(OWN_CALL_TIMEOUT, Box::pin(call)).await;
     outcome.unwrap_or_else(|_elapsed| Err(Status::unavailable("the member does not respond")))
@@ -174,8 +175,8 @@ fn no_endpoints() -> Status {
     Status::unavailable("the proxy has no endpoints")
 }
 
-/// Whether a member has refused a stream before it read it, as it does while it stops
-/// (RFC 9113 §8.7). h2 reports a GOAWAY frame only to the streams that it excludes.
+/// Whether the member refused the stream before reading it, as it does while it stops (RFC 9113
+/// §8.7). h2 reports a GOAWAY frame only to the streams that the frame excludes.
 fn is_refused(error: &legacy::Error) -> bool {
     let mut of_protocol = causes(error).filter_map(|cause| cause.downcast_ref::<h2::Error>());
     of_protocol.any(|why| {
@@ -184,16 +185,16 @@ fn is_refused(error: &legacy::Error) -> bool {
     })
 }
 
-/// Whether a status says that its member has no leader, while another member serves. Go's client
-/// would end its watches for good with that status.
+/// Whether a gRPC status reports that the member has no leader, while another member serves. Go's
+/// client would end its watches permanently on that status.
 fn is_replaceable(backends: &Backends, backend: &Backend, status: &HeaderMap) -> bool {
     Status::from_header_map(status).is_some_and(|status| {
         status.message() == NO_LEADER.text() && backends.can_replace(backend, status.message())
     })
 }
 
-/// The body of a response. It ends with the status `Unavailable` if its member fails or is left:
-/// then clients open their watches and renew their leases again.
+/// The body of a forwarded response. It ends with the status `Unavailable` if the member fails or
+/// the proxy abandons the member, so that clients reopen their watches and lease keep-alives.
 struct Relayed {
     body: Option<Incoming>,
     left: Pin<Box<WaitForCancellationFutureOwned>>,

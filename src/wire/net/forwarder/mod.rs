@@ -1,8 +1,8 @@
 //! The side of a proxy that faces the members.
 //!
 //! - `backends.rs` probes the members, for both proxies.
-//! - `calls.rs` passes gRPC calls on to the best one.
-//! - `replay.rs` keeps a request, so that a call that was not executed can go to the next one.
+//! - `calls.rs` forwards gRPC calls to the healthiest member.
+//! - `replay.rs` buffers a request, so that an unexecuted call can be retried on the next member.
 
 mod backends;
 mod calls;

@@ -9,26 +9,26 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 
-/// The most that is kept of a request, as in gRPC's own retries. A longer one is sent only once.
+/// The most request bytes buffered for retries, as in gRPC. A larger request is sent only once.
 const KEPT_BYTES_MAX: usize = 256 << 10;
-/// What each chunk counts beyond its length.
+/// The overhead, in bytes, that each buffered chunk counts in addition to its length.
 const CHUNK_BYTES: usize = 64;
 
-/// A request body, and a copy of what was read of it. The copy ends with the value.
+/// A request body that can be sent again: it buffers the chunks read so far, until it is dropped.
 pub(super) struct Replay(Arc<Mutex<Recording>>);
 
 struct Recording {
     rest: Body,
     chunks: Vec<Bytes>,
     bytes: usize,
-    /// Whether another attempt may follow, for which `chunks` has all that was read.
+    /// Whether `chunks` holds everything read so far, so that another attempt is possible.
     is_kept: bool,
-    /// The number of the attempt that may read, and of the chunks that it has read.
+    /// The number of the current attempt; `read` counts the chunks that this attempt has read.
     attempt: u64,
     read: usize,
 }
 
-/// The body for one attempt.
+/// The request body for one attempt to send the call.
 struct Attempt {
     recording: Arc<Mutex<Recording>>,
     number: u64,
@@ -41,7 +41,7 @@ impl Replay {
         Replay(Arc::new(Mutex::new(recording)))
     }
 
-    /// Returns the body from its beginning.
+    /// Starts a new attempt, and returns a body that replays the request from its beginning.
     pub(super) fn attempt(&self) -> Body {
         let mut recording = self.0.lock();
         recording.attempt += 1;
@@ -49,8 +49,8 @@ impl Replay {
         Body::new(Attempt { recording: Arc::clone(&self.0), number: recording.attempt })
     }
 
-    /// Ends the last attempt, and returns whether another one is safe and possible. It is safe if
-    /// the member has refused the call, or has got no byte of a message.
+    /// Ends the current attempt, and returns whether a retry is safe and possible. A retry is safe
+    /// if the member has refused the call, or has received no byte of the body.
     pub(super) fn withdraw(&self, is_refused: bool) -> bool {
         let mut recording = self.0.lock();
         recording.attempt += 1;
@@ -101,7 +101,8 @@ impl hyper::body::Body for Attempt {
 }
 
 impl Recording {
-    /// Notes a frame that was read: a chunk, or else trailers or an error, which end the copy.
+    /// Records a frame that was read. A data chunk is buffered; trailers or an error (`None`)
+    /// discard the buffer.
     fn record(&mut self, chunk: Option<&Bytes>) {
         self.read = self.read.saturating_add(1);
         self.bytes = self.bytes.saturating_add(CHUNK_BYTES + chunk.map_or(0, Bytes::len));

@@ -1,4 +1,4 @@
-//! [`Arrivals`]: which snapshot may arrive, and how much of it has.
+//! [`Arrivals`]: admits one incoming snapshot at a time, and tracks its progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 use super::failures::Failures;
 use super::room::Room;
 
-/// The snapshots of raft leaders, of which one arrives at a time.
+/// The state of incoming snapshots, of which one is received at a time.
 pub(crate) struct Arrivals {
     turn: Arc<Semaphore>,
-    /// The term of the last one, and how it ends.
+    /// The raft term of the latest snapshot, and the token that cancels its transfer.
     last: Mutex<(u64, CancellationToken)>,
-    /// Bytes of the last one that have arrived, and its size; 0 before the first.
+    /// The latest snapshot's received bytes and total `size`; 0 before the first snapshot.
     arrived: AtomicU64,
     size: AtomicU64,
     pub(crate) room: Room,
@@ -36,19 +36,19 @@ impl Arrivals {
         }
     }
 
-    /// So many bytes of a snapshot have arrived, of about `size`.
+    /// Records that `arrived` bytes of a snapshot with the estimated `size` have been received.
     pub(crate) fn set_progress(&self, arrived: u64, size: u64) {
         self.arrived.store(arrived, Ordering::Relaxed);
         self.size.store(size.max(arrived), Ordering::Relaxed);
     }
 
-    /// Bytes of the last snapshot that have arrived, and its size; 0 before the first.
+    /// Returns the latest snapshot's received and total bytes; 0 before the first snapshot.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.arrived.load(Ordering::Relaxed), self.size.load(Ordering::Relaxed))
     }
 
-    /// Waits for its turn, and ends the snapshot that is arriving; refuses one of an older
-    /// term than that.
+    /// Cancels the running transfer, and waits until it has ended. Returns the permit and
+    /// cancellation token for a new snapshot; `None` if the running snapshot has a newer term.
     pub(crate) async fn begin(
         &self,
         term: u64,
@@ -66,8 +66,8 @@ impl Arrivals {
         Some((turn, end))
     }
 
-    /// Ends the snapshot that is arriving, waits until a complete one is in use, and refuses
-    /// all others.
+    /// Cancels the running transfer, waits until a fully received snapshot is installed, and
+    /// rejects all later snapshots.
     pub(crate) async fn close(&self) {
         if let Some((turn, _)) = self.begin(u64::MAX).await {
             turn.forget();

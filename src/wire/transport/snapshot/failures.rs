@@ -1,8 +1,8 @@
 //! [`Failures`]: snapshots that have arrived and could not be used.
 //!
-//! A raft leader sends its snapshot again as soon as one has failed, and each costs it a read of
-//! its whole store. After a few failures a learner gives up, and exits. A voter stays, because its
-//! vote can elect a leader with a usable snapshot; it refuses those of this leader for a while.
+//! A raft leader resends its snapshot as soon as a transfer fails, and each transfer reads its
+//! whole store. After a few failures a learner gives up, and exits. A voter stays, because its vote
+//! can elect a leader with a usable snapshot; it rejects this leader's snapshots for a while.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::transport::refused::Refused;
 
-/// Failures in a row after which the cause counts as lasting.
+/// The number of consecutive snapshot failures after which the cause counts as permanent.
 const FAILURES_MAX: u32 = 3;
-/// How long a voter then refuses the snapshots of that leader.
+/// How long a voter rejects a leader's snapshots after `FAILURES_MAX` failures.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// The failures since the last usable snapshot.
+/// The failed snapshot imports since the last successful import.
 #[derive(Default)]
 pub(super) struct Failures {
     last: Mutex<Option<Last>>,
@@ -36,7 +36,7 @@ struct Last {
 }
 
 impl Failures {
-    /// Refuses a snapshot that is likely to fail as those before it.
+    /// Rejects a snapshot during the pause that follows repeated failures in the same term.
     pub(super) fn admit(&self, term: u64, now: Instant) -> Result<(), Refused> {
         match &*self.last.lock() {
             Some(last)

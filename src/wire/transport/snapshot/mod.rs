@@ -2,7 +2,7 @@
 //!
 //! The raft leader streams the rows of a pinned view (`send.rs`), and the follower imports them
 //! while they arrive (`receive.rs`). `arrivals.rs` admits one snapshot at a time, and `room.rs`
-//! checks the disk space for it. `failures.rs` ends the transfers of one that cannot be used.
+//! checks the disk space for it. `failures.rs` stops repeated transfers of an unusable snapshot.
 //! `source.rs` reads the store, also for a repair.
 
 pub(super) mod arrivals;

@@ -1,10 +1,10 @@
-//! Receives the store of a raft leader, when this member is too far behind for the log.
+//! Receives a snapshot from the raft leader, when this member cannot catch up from the log.
 //!
-//! A thread imports the store while it arrives. One arrives at a time. A newer raft leader does
-//! not wait for the snapshot of an older one.
+//! A thread imports the snapshot while it arrives. One snapshot is received at a time, and a newer
+//! leader's snapshot cancels that of an older leader.
 //!
-//! In a compatible cluster a snapshot is a database of etcd, of unknown size. Its reader seeks, so
-//! it is written to a file first.
+//! In the compatible phase, a snapshot is an etcd database of unknown size. Reading it needs seeks,
+//! so it is written to a file first.
 //!
 //! A snapshot is refused before anything is written if the disk has no room for it, or if the
 //! sender is not the raft leader that this member knows. `failures.rs` limits the transfers of a
@@ -35,19 +35,20 @@ use kat_proto::ids::{MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 use kat_proto::units;
 
-/// The largest message in front of a store of kat. That of etcd also holds the v2 store.
+/// The size limit of the raft message that precedes a kat snapshot. etcd's message is allowed more,
+/// because it also holds the v2 store.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// How long the raft leader may send nothing: its disk may be slow.
+/// The idle timeout of a snapshot transfer. It is long because the leader's disk may be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Pieces that wait for the import; then the connection waits.
+/// The most received chunks that may queue for the import; then reading the connection pauses.
 const PIECES_MAX: usize = 8;
 
-/// After so many bytes the disk is asked again how much space it has: other programs use it, too.
+/// The bytes received between two checks of the free disk space, which other programs use too.
 const ROOM_CHECK_EVERY: u64 = 8 << 20;
 
-/// How often a transport is looked at until it is attached.
+/// The polling interval while waiting for the transport to be attached to a replica.
 const ATTACHED_EVERY: Duration = Duration::from_millis(200);
 
 impl Transport {
@@ -63,8 +64,8 @@ impl Transport {
         failures.given_up().await
     }
 
-    /// Adds a function that is called when the disk lacks space for a snapshot, with the bytes
-    /// that have to be free. It may block. The transport must be attached.
+    /// Registers a callback that frees disk space when a snapshot does not fit. The callback gets
+    /// the number of bytes that must be free, and may block. The transport must be attached.
     #[doc(hidden)]
     pub fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
         if let Ok(local) = self.attached() {
@@ -72,7 +73,7 @@ impl Transport {
         }
     }
 
-    /// Waits until a snapshot is refused for its size, and returns the bytes that it has lacked.
+    /// Waits until a snapshot is rejected for lack of disk space, and returns the missing bytes.
     #[doc(hidden)]
     pub async fn refused_snapshot(&self) -> u64 {
         loop {
@@ -86,7 +87,7 @@ impl Transport {
         }
     }
 
-    /// Tells whether a snapshot is arriving, which needs the free space of the disk.
+    /// Whether a snapshot is being received, and so needs the disk's free space.
     #[doc(hidden)]
     pub fn is_receiving_snapshot(&self) -> bool {
         self.attached().is_ok_and(|local| local.arrivals.room.is_claimed())
@@ -99,7 +100,7 @@ impl Transport {
     }
 }
 
-/// Receives a snapshot, and answers when the store is in place.
+/// Serves `POST /raft/snapshot`: receives a snapshot, and responds once it is installed.
 pub(crate) async fn snapshot(
     State(transport): State<Transport>,
     request: Request,
@@ -120,7 +121,7 @@ pub(crate) async fn snapshot(
         Refused::new(StatusCode::SERVICE_UNAVAILABLE, text)
     };
     let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
-    // Only now: the snapshot before has given its space back.
+    // Check the space only now, after the previous snapshot has released its space.
     let room = &local.arrivals.room;
     let _claim = room.claim();
     let fits = room.ensure(disk, 0, || local.replica.reader().free_bytes());
@@ -130,7 +131,7 @@ pub(crate) async fn snapshot(
     let (out, pieces) = mpsc::channel(PIECES_MAX);
     let download =
         Download { local: Arc::clone(&local), sender: sender.clone(), index, size, disk, is_etcd };
-    // The connection may end at any time, but a store that has arrived is used.
+    // Install in a separate task, so that a complete snapshot is used even if the connection ends.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
         let installed = installer.install(message, Joiner { pieces, piece: Bytes::new() }).await;
@@ -144,7 +145,7 @@ pub(crate) async fn snapshot(
         local.arrivals.failures.add(term, &why.to_string(), is_voter, Instant::now());
     };
     received.ok_or_else(busy)?.map_err(|why| {
-        // The next transfer of a declared size is refused before it begins.
+        // Count only etcd's databases: a declared size is rejected before the next transfer.
         if is_etcd && why.kind() == io::ErrorKind::StorageFull {
             count(&why);
         }
@@ -157,7 +158,7 @@ pub(crate) async fn snapshot(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// About how many bytes the store has, which every raft leader declares.
+/// Returns the snapshot's estimated size in bytes, which the leader must declare in a header.
 fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
     let size = headers.get(STORE_BYTES).and_then(|size| size.to_str().ok()?.parse().ok());
     size.ok_or(Refused::bad(
@@ -165,7 +166,7 @@ fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
     ))
 }
 
-/// The message in front of the store.
+/// Reads the raft message that precedes the snapshot data, and checks that the leader sent it.
 async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result<Message, Refused> {
     let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { MESSAGE_BYTES_MAX };
     let read = take_message::<Message>(input, bytes_max).await;
@@ -178,7 +179,7 @@ async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result
     }
     let forbidden = |why| Refused::new(StatusCode::FORBIDDEN, why);
     local.check(&message).map_err(forbidden)?;
-    // A member that was just started may not have heard of the leader yet, which tries again.
+    // A member that has just started may not know the leader yet; the leader then retries.
     let Status { leader, term, .. } = local.replica.status();
     if (leader, term) != (Some(MemberId(message.from)), Term(message.term)) {
         return Err(forbidden("the sender is not the raft leader that this member knows"));
@@ -191,22 +192,22 @@ fn failed(what: &str, why: &dyn std::fmt::Display) -> Refused {
     Refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
 }
 
-/// A store that arrives.
+/// An incoming snapshot transfer.
 #[derive(Clone)]
 struct Download {
     local: Arc<Local>,
     sender: String,
     index: u64,
-    /// The bytes that the sender has declared, which may be wrong.
+    /// The snapshot's size in bytes, as the sender has declared it. It may be wrong.
     size: u64,
-    /// The same on the disk.
+    /// The disk space that the snapshot needs, in bytes, as the sender has declared it.
     disk: u64,
-    /// Whether it is a database of etcd.
+    /// Whether the snapshot is an etcd database instead of kat's row stream.
     is_etcd: bool,
 }
 
 impl Download {
-    /// Passes the store on to the import, until one of them ends.
+    /// Passes the snapshot's chunks to the import, until the body ends or the import fails.
     async fn receive(&self, mut input: Input, out: mpsc::Sender<Bytes>) -> io::Result<()> {
         let Download { local, sender, index, size, .. } = self;
         tracing::info!(
@@ -220,14 +221,14 @@ impl Download {
             if bytes - checked >= ROOM_CHECK_EVERY {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
-                // The rows so far may be those that do not compress.
+                // Assume the worst: the rows received so far may be the incompressible ones.
                 let written = bytes.min(self.disk) + bytes.saturating_sub(*size);
                 let fits = local.arrivals.room.ensure(self.disk, written, free).await;
                 fits.map_err(|Refused(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
             local.arrivals.set_progress(bytes, *size);
             if out.send(piece).await.is_err() {
-                // The import has failed, and tells why.
+                // The import has failed, and reports the error itself.
                 return Ok(());
             }
         }
@@ -236,7 +237,8 @@ impl Download {
         Ok(())
     }
 
-    /// Hands the store to the replica, and returns when it is in use, or was not needed.
+    /// Imports the snapshot and hands it to the replica. Returns once it is installed, or discarded
+    /// as unnecessary.
     async fn install(&self, message: Message, stream: Joiner) -> io::Result<()> {
         let Download { local, sender, index, .. } = self;
         let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
@@ -262,7 +264,7 @@ impl Download {
     }
 }
 
-/// Writes a database of etcd to a file, and imports it if the disk has room for both.
+/// Writes an etcd database to a file, and imports it if the disk has room for the import too.
 fn import_database(
     replica: &Replica,
     message: Message,
@@ -279,7 +281,7 @@ fn import_database(
     replica.import_etcd(message, file).map_err(io::Error::other)
 }
 
-/// Joins the pieces of a store, for a thread that may block.
+/// A blocking `Read` over the chunks of a snapshot, which arrive through a channel.
 pub(crate) struct Joiner {
     pub(crate) pieces: mpsc::Receiver<Bytes>,
     pub(crate) piece: Bytes,

@@ -1,7 +1,8 @@
 //! [`Room`]: the disk space that an arriving snapshot needs beside the old store.
 //!
 //! A full disk would stop the member, and after the next start the snapshot would come again. So a
-//! snapshot that does not fit is refused, after the owner of the member could free space.
+//! snapshot that does not fit is rejected, after the program that runs the member has had a chance
+//! to free space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,25 +16,25 @@ use crate::transport::refused::Refused;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::units;
 
-/// Limits of the space that stays free for rows which the engine has not written yet, and for the
-/// log entries after the snapshot. In between it is a quarter of the snapshot.
+/// The bounds of the safety margin, which is otherwise a quarter of the snapshot's size. The margin
+/// is for rows that the engine has not flushed yet, and for the log entries after the snapshot.
 const MARGIN_BYTES_MIN: u64 = 4 << 20;
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
-/// The files of the engine are larger than their rows, by less than this part.
+/// The engine's files exceed the size of their rows by less than `1 / OVERHEAD_PART`.
 const OVERHEAD_PART: u64 = 20;
 /// How long a snapshot waits for space to be freed. The raft leader tries again later.
 const FREE_WITHIN: Duration = Duration::from_secs(20);
 
-/// Tries to free space until so many bytes are available. It may block.
+/// A callback that tries to free disk space until the given bytes are available. It may block.
 pub(crate) type FreeSpace = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// The disk of a member, as arriving snapshots see it.
+/// Checks, and tries to free, the disk space for incoming snapshots.
 #[derive(Default)]
 pub(crate) struct Room {
-    /// Called in their order, until the snapshot fits.
+    /// The callbacks that free disk space. They are called in order until the snapshot fits.
     pub(crate) free_space: Mutex<Vec<FreeSpace>>,
     claims: AtomicUsize,
-    /// The bytes that the last refused snapshot has lacked.
+    /// The bytes of disk space that were missing for the last rejected snapshot.
     pub(super) lacking: watch::Sender<u64>,
 }
 
@@ -56,8 +57,8 @@ impl Room {
         self.claims.load(Ordering::SeqCst) > 0
     }
 
-    /// Makes sure that the rest of a snapshot fits. The sender has declared `size`, which may be
-    /// too low.
+    /// Ensures that the rest of a snapshot fits on the disk, freeing space if necessary. `size` is
+    /// the sender's estimate, which may be too low, and `arrived` is the bytes already written.
     pub(crate) async fn ensure(
         &self,
         size: u64,
@@ -76,7 +77,7 @@ impl Room {
             tokio::time::timeout(FREE_WITHIN, freeing).await.ok();
         }
         let free = free();
-        // A file system without a size reports the largest number, too.
+        // A file system without a size limit reports `u64::MAX`, which equals a saturated need.
         if free >= least && least < u64::MAX {
             return Ok(());
         }

@@ -1,7 +1,7 @@
-//! Sends the store to a member that is too far behind for the log.
+//! Sends a snapshot to a member that lags too far to catch up from the log.
 //!
-//! In a compatible cluster it is always sent as etcd's database, which both programs read: the
-//! receiver may be swapped at any time.
+//! In the compatible phase, a snapshot is always sent as an etcd database, which both kat and etcd
+//! read: the receiver may switch programs at any time.
 
 use std::io;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::transport::urls::Urls;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
-/// The pause behind an upload that fails. It doubles with each further one, up to the second value.
+/// The backoff after a failed snapshot upload. It doubles with each failure, up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// Keeps apart the uploads to one member that fail. A member without room for the store refuses it
-/// again and again, and a log without room ends each upload with a newer one.
+/// The backoff between failed snapshot uploads to one member. Without it, uploads would repeat at
+/// once when the member lacks disk space, or when a full log makes each upload supersede the last.
 #[derive(Clone, Default)]
 pub(crate) struct Pace(Arc<tokio::sync::Mutex<Option<Pause>>>);
 
@@ -37,15 +37,15 @@ struct Pause {
     end: Instant,
 }
 
-/// An upload. If it has not succeeded when it is dropped, a pause begins.
+/// A running snapshot upload. Dropping it before `succeed` starts the backoff.
 struct Attempt {
     pause: OwnedMutexGuard<Option<Pause>>,
     has_succeeded: bool,
 }
 
 impl Pace {
-    /// Begins an upload when the one before has ended. If that one has left a pause, waits for its
-    /// end and returns `None`.
+    /// Waits for the previous upload to end, and begins a new attempt. During a backoff, waits
+    /// until the backoff ends and returns `None`.
     async fn begin(&self) -> Option<Attempt> {
         let pause = Arc::clone(&self.0).lock_owned().await;
         if let Some(Pause { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
@@ -69,12 +69,12 @@ impl Drop for Attempt {
     }
 }
 
-/// The newest upload to a member. raft knows of no other.
+/// The cancellation token of the newest snapshot upload to a member, the only one that raft tracks.
 #[derive(Default)]
 pub(crate) struct Newest(Mutex<CancellationToken>);
 
 impl Newest {
-    /// Ends the upload before, and returns what ends the next one.
+    /// Cancels the previous upload, and returns the cancellation token for the new upload.
     pub(crate) fn begin(&self) -> CancellationToken {
         let next = CancellationToken::new();
         std::mem::replace(&mut *self.0.lock(), next.clone()).cancel();
@@ -82,8 +82,8 @@ impl Newest {
     }
 }
 
-/// Tells raft what came of a snapshot, however the task ends. Of one that a newer one has ended
-/// it tells nothing: raft would take it for the failure of the newer one, and send a third.
+/// Reports a snapshot's result to raft on drop, however the task ends. A superseded upload reports
+/// nothing: raft would treat that as the newer upload's failure, and send a third snapshot.
 struct Outcome<R: Fn(bool)> {
     report: R,
     replaced: CancellationToken,
@@ -104,8 +104,8 @@ impl<R: Fn(bool)> Drop for Outcome<R> {
     }
 }
 
-/// Sends the store, with the message of raft that it belongs to, until a newer upload to the
-/// member begins.
+/// Sends a snapshot with its raft message. The upload stops when `replaced` is cancelled by a newer
+/// upload to the member.
 pub(crate) fn send(
     local: Arc<Local>,
     to: MemberId,
@@ -116,10 +116,10 @@ pub(crate) fn send(
 ) -> impl Future<Output = ()> + Send + 'static {
     let raft = Arc::clone(&local);
     let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
-    // Made before the task runs: it may be stopped before.
+    // Created outside the task, which may be cancelled before it first runs.
     let outcome = Outcome { report, replaced: replaced.clone(), has_arrived: false };
     let sending = async move {
-        // After a pause raft asks again, for a newer place in the log.
+        // After a backoff, give up: raft requests a new snapshot, at a newer log index.
         let Some(attempt) = pace.begin().await else { return };
         let member = to.to_string();
         let transfer = local.metrics.sent_snapshots.begin(&member);
@@ -152,7 +152,7 @@ pub(crate) fn send(
     async move { replaced.run_until_cancelled(sending).await.unwrap_or(()) }
 }
 
-/// Sends the message and the store behind it; returns the bytes that were sent.
+/// POSTs the raft message followed by the store, and returns the number of bytes sent.
 async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> io::Result<u64> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let reader = local.replica.reader();
@@ -168,7 +168,7 @@ async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> 
     if !is_compatible {
         request = request.header(STORE_BYTES, bytes).header(DISK_BYTES, reader.stored_bytes());
     }
-    // It answers when the store is in place. The kernel notices a member that is gone.
+    // No timeout: the peer responds once the snapshot is installed, and TCP detects a dead peer.
     let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;
     let answer = answer.inspect_err(|_why| urls.failed(&url))?;
     if answer.status == StatusCode::NO_CONTENT {

@@ -1,8 +1,8 @@
-//! Reads the store for another member: the only way in which a snapshot or a repair gets it.
+//! Reads the store for another member. All snapshots and repairs get their data from here.
 //!
-//! A thread writes the store into a short queue, from which the connection takes it: nothing is
-//! written to disk, and writes to the store go on. A suspect store is not sent, and a finding ends
-//! a transfer. The receiver refuses an incomplete stream.
+//! A thread writes the store into a short queue that the connection reads: nothing is written to
+//! disk, and writes to the store continue. A store that may be damaged is not sent, and a transfer
+//! ends if damage is found meanwhile. The receiver rejects an incomplete stream.
 //!
 //! While all stores are disputed, no member can catch up by a snapshot. A divergence that no scrub
 //! has found yet can still be copied.
@@ -19,33 +19,33 @@ use kat_core::replica::Replica;
 use kat_core::store::Reader;
 use kat_proto::kat::peer::Message;
 
-/// The size of a piece of the store.
+/// The size, in bytes, of the chunks in which the store is sent.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Pieces that wait for the connection; then the thread waits.
+/// The most chunks that may queue for the connection; then the reading thread blocks.
 const PIECES_MAX: usize = 4;
 
 const SUSPECT: &str = "the store of this member is damaged, disputed or being compared";
 
 /// The form in which a store is sent.
 pub(crate) enum Form {
-    /// Its rows, for a repair.
+    /// Only the store's rows, for a repair.
     Rows,
-    /// A message of raft, and its rows.
+    /// A raft snapshot message, followed by the store's rows.
     Snapshot(Message),
-    /// A message of raft, and a database of etcd.
+    /// A raft snapshot message, followed by the store as an etcd database.
     Etcd(Message),
 }
 
-/// A store that is being read.
+/// A running read of the store for another member.
 pub(crate) struct Reading {
-    /// Dropping it ends the thread.
+    /// The chunks of the store. Dropping the receiver ends the thread.
     pub(crate) pieces: mpsc::Receiver<io::Result<Bytes>>,
-    /// Returns the number of bytes.
+    /// The thread that reads the store. It returns the number of bytes produced.
     pub(crate) thread: JoinHandle<io::Result<u64>>,
 }
 
-/// Begins to read the store, unless it is suspect.
+/// Starts reading the store on a thread. Fails if the store is damaged, disputed or being compared.
 pub(crate) fn read_store(replica: &Replica, form: Form) -> Result<Reading, &'static str> {
     if !replica.may_send_store() {
         return Err(SUSPECT);
@@ -63,7 +63,7 @@ pub(crate) fn read_store(replica: &Replica, form: Form) -> Result<Reading, &'sta
         let written = replica.read_whole(|reader| write(reader, form, send)).flatten();
         if let Some(error) = written.as_ref().err().filter(|_| !out.is_closed()) {
             tracing::error!(%error, "cannot read the store for a snapshot");
-            // etcd would take a body that just ends for a whole database.
+            // Send an error: etcd would accept a body that just ends as a complete database.
             out.blocking_send(Err(error.kind().into())).ok();
         }
         written.map(|()| bytes)
