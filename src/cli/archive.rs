@@ -125,7 +125,7 @@ struct RestoreArgs {
     source: SourceArgs,
 }
 
-/// The state that a time or a revision selects.
+/// The archived state that a time or a revision has selected, as the command prints it.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Chosen {
@@ -150,7 +150,7 @@ impl Chosen {
         }
     }
 
-    /// Describes the choice in one line.
+    /// Describes the selected state in one line.
     pub(crate) fn line(&self) -> String {
         let Chosen { revision, timeline, millis, exact, .. } = self;
         let time = millis.map(|it| format!(", the state at {}", show_time(it))).unwrap_or_default();
@@ -159,7 +159,7 @@ impl Chosen {
     }
 }
 
-/// Warns that the newest state of an archive is not the last one of its cluster.
+/// Warns if the archive lacks the cluster's last writes, which go up to revision `lost_until`.
 pub(crate) fn warn_of_loss(lost_until: Option<i64>) {
     if let Some(revision) = lost_until {
         print_error(format!(
@@ -342,8 +342,8 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Restores to a new file, which gets its name when it is complete. Without a path, reads the
-/// same objects and keeps nothing.
+/// Restores the archive to a new snapshot file, which is renamed into place when it is complete.
+/// Without a path, reads the same objects and keeps nothing.
 fn restore_to(
     settings: &Settings,
     wanted: &Wanted,

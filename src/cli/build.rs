@@ -1,6 +1,6 @@
 //! The build script of `kat-cli`: finds the commit that `kat-agent version` names.
 //!
-//! `KAT_COMMIT` names it instead, for a build from a tarball. An empty value means none.
+//! `KAT_COMMIT` overrides the commit, for a build from a tarball. An empty value means no commit.
 
 use std::env;
 use std::path::Path;

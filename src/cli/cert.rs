@@ -35,14 +35,14 @@ const REVOKE: &str = "Example:
   kat-agent cert revoke alice    on all nodes, and for open connections too
 ";
 
-/// Words that an operator may take for a command. A client with such a name needs `cert issue`.
+/// Words that an operator may mistake for a subcommand. A client so named needs `cert issue`.
 const VERBS: &str = "add ca-rotate cancel check create del delete describe disable drop expire \
                      export gen generate get help info init inspect invalidate issue lis list \
                      lists ls lsit lst make new print recreate refresh regenerate reissue reload \
                      remove renew replace reset revocations revoke revoked rm roll rollover \
                      rotate rotate-ca rotation show sign status unrevoke update verify view";
 
-/// Commands for which one wrong letter is a typing error, and not the name of a client.
+/// Subcommands whose one-letter misspellings count as typing errors, not as client names.
 const LONG_VERBS: [&str; 4] = ["issue", "revoke", "rotate", "rotate-ca"];
 
 /// `kat-agent cert ...`
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &CertArgs, global: &Global) -> Result<(), Failure> {
     }
 }
 
-/// Whether a name looks like a command.
+/// Whether a client name looks like a subcommand of `cert`, or a misspelled subcommand.
 fn is_verb(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     let first = name.split('-').next().unwrap_or_default();
@@ -125,7 +125,7 @@ fn is_verb(name: &str) -> bool {
         || LONG_VERBS.iter().any(|verb| strsim::damerau_levenshtein(verb, &name) <= 1)
 }
 
-/// Writes the certificate, its key, and the certificate of the CA.
+/// Issues a client certificate, and writes it with its key and the CA's certificate.
 fn issue(
     name: &str,
     out: Option<&Path>,

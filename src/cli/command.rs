@@ -111,7 +111,7 @@ enum Command {
     Version(VersionArgs),
 }
 
-/// Returns the command for words that other programs use.
+/// Suggests the kat command for a subcommand known from other programs, such as `backup`.
 fn meant(words: &[String]) -> Option<&'static str> {
     match (words.get(1)?.as_str(), words.get(2).map(String::as_str)) {
         ("restore", _) => {

@@ -31,7 +31,7 @@ enum Shell {
     Fish,
 }
 
-/// Prints the script for the whole command line.
+/// Prints the shell completion script for all commands and flags.
 pub(crate) fn run(args: &CompletionArgs, mut command_line: Command) {
     let shell = match args.shell {
         Shell::Bash => Generator::Bash,
@@ -40,7 +40,7 @@ pub(crate) fn run(args: &CompletionArgs, mut command_line: Command) {
     };
     let mut script = Vec::new();
     generate(shell, &mut command_line, "kat-agent", &mut script);
-    // The script for bash has the hyphen of the name in two spellings (clap-rs/clap#6421).
+    // The bash script encodes the hyphen in `kat-agent` in two ways (clap-rs/clap#6421).
     let script = String::from_utf8_lossy(&script).replace("kat__subcmd__agent", "kat__agent");
     // An error means that the reader has exited, as `head` does.
     io::stdout().write_all(script.as_bytes()).ok();

@@ -103,7 +103,7 @@ pub(crate) enum ConfigCommand {
     Schema,
 }
 
-/// The output of a command, and its exit code.
+/// A command's standard output, standard error and exit code.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Output {
     pub(crate) out: String,
@@ -145,7 +145,7 @@ fn output(args: &ConfigArgs, inputs: &Inputs, format: Format) -> Output {
     })
 }
 
-/// Checks the file alone, without variables and the record of this node.
+/// Validates the configuration file alone, without environment variables or this node's state.
 fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Output, Failure> {
     let config = load(&inputs.of_file(file.map(ConfigSource::of_flag)))?;
     let Some(source) = &config.source else {
@@ -189,7 +189,7 @@ fn apply(
     Ok(Output { exit: if changes.refused.is_empty() { 0 } else { REFUSED }, ..out(text) })
 }
 
-/// Describes each change and when it takes effect, and each refusal.
+/// Describes each changed field and when it takes effect, and each rejected field.
 fn changes_text(changes: &Changes, is_dry_run: bool) -> String {
     let Changes { changed, refused } = changes;
     let mut text = String::new();
@@ -245,7 +245,8 @@ fn print(
     Ok(Output { out, err: notes.map(|note| format!("{note}\n")).collect(), exit: 0 })
 }
 
-/// Notes that the values are those of the local node, if the operator may expect a file's values.
+/// Returns a note that the printed values are the local node's stored values, if the operator may
+/// have expected the file's values.
 fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
     let is_given = config.source.is_some() || !config.differences.is_empty();
     if !is_given || !config.is_of_node() {
@@ -264,7 +265,7 @@ fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
     Some(note)
 }
 
-/// The paths that are not configured, with their defaults.
+/// Returns the default values of the path fields that the configuration does not set.
 fn unset_paths(config: &Config, paths: &Paths) -> Map<String, Json> {
     [
         ("dataDir", &paths.data_dir),

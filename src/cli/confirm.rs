@@ -5,8 +5,8 @@ use std::io::{IsTerminal as _, stdin, stdout};
 use crate::global::print;
 use kat_server::errors::{Failure, Report};
 
-/// Accepts the name from the command line, or asks for it on a terminal, after printing `about`.
-/// Any name but the cluster's is an error.
+/// Requires the cluster's name as confirmation: from the command line (`given`), or else from a
+/// terminal prompt that starts with `about`. Any other name is an error.
 pub(crate) async fn confirm(
     given: Option<&str>,
     cluster: &str,

@@ -42,7 +42,7 @@ pub(crate) struct DuArgs {
     endpoints: EndpointArgs,
 }
 
-/// Asks one member, and prints its answer.
+/// Queries one member for the sizes of its prefixes, and prints them.
 pub(crate) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
     let prefix = args.prefix.as_deref().map(with_raw_bytes).unwrap_or_default();
@@ -53,7 +53,8 @@ pub(crate) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns an argument with `\xNN` for its invalid UTF-8, which was replaced before parsing.
+/// Recovers the original bytes of an argument whose invalid UTF-8 was replaced before parsing, and
+/// returns the argument with those bytes as `\xNN`.
 pub(crate) fn with_raw_bytes(argument: &str) -> String {
     let Some(raw) = std::env::args_os().rfind(|word| word.to_string_lossy() == argument) else {
         return argument.to_owned();
@@ -62,7 +63,7 @@ pub(crate) fn with_raw_bytes(argument: &str) -> String {
     chunks.flat_map(|chunk| [chunk.valid().to_owned(), key_text(chunk.invalid())]).collect()
 }
 
-/// Escapes the characters with which a name would look like a summary row, or like another name.
+/// Escapes the characters that would make a key look like a summary row, or like another key.
 fn name(prefix: &str) -> String {
     let prefix = prefix.strip_suffix(' ').map_or(prefix.to_owned(), |rest| format!("{rest}\\x20"));
     match prefix.as_bytes().first() {
@@ -136,7 +137,7 @@ fn cells(name: &str, row: &Row) -> [String; 5] {
     [name.to_owned(), count(row.keys), size(row.live_bytes), size(row.history_bytes), growth]
 }
 
-/// Writes a count: `812`, `54K` or `1.6M`.
+/// Formats a count: `812`, `54K` or `1.6M`.
 fn count(count: u64) -> String {
     match count {
         ..10_000 => count.to_string(),

@@ -1,4 +1,4 @@
-//! [`EndpointArgs`]: etcdctl's flags and variables, for the commands that ask any kind of member.
+//! [`EndpointArgs`]: etcdctl's flags and variables, for commands that query any kind of member.
 //!
 //! As in etcdctl, each of its flags has a variable `ETCDCTL_*`, an empty variable is unset, and a
 //! variable that contradicts its flag is an error. `kat-agent env` also sets the variables on a
@@ -24,15 +24,15 @@ use kat_server::errors::{Failure, Kind, Report};
 use kat_server::migration::TlsFiles;
 use kat_wire::api::{ClientTls, TlsOptions};
 
-/// etcdctl's defaults.
+/// etcdctl's default endpoint and timeouts.
 const ENDPOINT: &str = "127.0.0.1:2379";
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// With this variable etcdctl finds its endpoints in DNS, and ignores the default one.
+/// The variable that makes etcdctl discover its endpoints in DNS, instead of using the default.
 const DISCOVERY_SRV: &str = "ETCDCTL_DISCOVERY_SRV";
 
-/// The advice where the data directory holds no node.
+/// The advice for the operator if the data directory holds no node.
 pub(crate) const WITHOUT_NODE: &str =
     "for a member of `kat-agent etcd`, an embedded one or stock etcd, add --endpoints URL";
 
@@ -80,14 +80,14 @@ pub(crate) struct EndpointArgs {
     command_timeout: Option<String>,
 }
 
-/// The output omits the password and the token.
+/// The debug output omits the password and the token.
 impl std::fmt::Debug for EndpointArgs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("EndpointArgs").field("endpoints", &self.endpoints).finish_non_exhaustive()
     }
 }
 
-/// The values of the flags and the variables, by the name of the flag.
+/// The merged values of the connection flags and their `ETCDCTL_*` variables, by flag name.
 struct Values(BTreeMap<&'static str, String>);
 
 impl EndpointArgs {
@@ -105,7 +105,7 @@ impl EndpointArgs {
         Ok(Target::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
     }
 
-    /// Returns the members that the flags or the variables name; `None` for the node.
+    /// Returns the members that the flags or the variables name; `None` means the local node.
     pub(crate) fn remote(&self, global: &Global) -> Result<Option<Remote>, Failure> {
         let environment = self.environment()?;
         let means_node = || {
@@ -127,15 +127,16 @@ impl EndpointArgs {
         Ok(Some(self.values(&environment)?.connect()?))
     }
 
-    /// Returns the members for a command that never asks the node and has no default endpoint.
-    /// A flag overrides its variable: earlier releases of that command read no variables.
+    /// Returns the members for a command that never uses the local node and has no default
+    /// endpoint. A flag overrides its variable, because earlier releases of that command read no
+    /// variables.
     pub(crate) fn named_members(&self) -> Result<Remote, Report> {
         let mut environment = self.environment()?;
         for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
             environment.remove(&variable(name));
         }
         let mut values = self.values(&environment)?;
-        // They also took a host without a port.
+        // Earlier releases also accepted a host without a port.
         let scheme = if values.is_secure()? { "https" } else { "http" };
         let as_url = |host: &str| {
             let (host, url) = (host.trim(), format!("{scheme}://{}", host.trim()));
@@ -147,8 +148,8 @@ impl EndpointArgs {
         values.connect()
     }
 
-    /// Returns the variables. Unless endpoints are named, it adds those for the member of this pod
-    /// that the operator has not set: the pod's credentials go to no other server.
+    /// Returns the environment variables. If no endpoints are named, adds the unset `ETCDCTL_*`
+    /// variables for this pod's own member, so that the pod's credentials go to no other server.
     fn environment(&self) -> Result<BTreeMap<String, String>, Report> {
         let (mut environment, flags) = (environment(), self.flags());
         let is_set = |name: &&str| {
@@ -327,7 +328,7 @@ impl Values {
                 Some(path) if is_secure => format!("unixs:{path}"),
                 _ => url,
             };
-            // A URL may leave its port to its scheme.
+            // A URL may omit the port, which then follows from its scheme.
             let is_url = endpoint.contains("://") && Endpoint::parse_or_port(&url, 80).is_ok();
             if let (Err(why), false) = (Endpoint::parse(&url), is_url) {
                 return Err(

@@ -11,7 +11,7 @@ use kat_server::errors::Failure;
 
 /// The variable with etcdctl's endpoints.
 const ENDPOINTS: &str = "ETCDCTL_ENDPOINTS";
-/// The CA, and a certificate with its key, for endpoints with TLS.
+/// etcdctl's variables for the CA, the client certificate and its key, for endpoints with TLS.
 const CERTIFICATES: [&str; 3] = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
 
 const EXAMPLES: &str = "Examples:
@@ -50,7 +50,7 @@ enum Shell {
     Nu,
 }
 
-/// Prints a command for the shell.
+/// Prints the shell commands that set or unset etcdctl's variables.
 pub(crate) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
     if args.unset {
         print(args.shell.unset());
@@ -91,7 +91,7 @@ pub(crate) fn variables(
 }
 
 impl Shell {
-    /// Sets a variable.
+    /// Returns this shell's command for setting an environment variable.
     fn set(self, name: &str, value: &str) -> String {
         let value = match self {
             Shell::Bash | Shell::Zsh => value.replace('\'', r"'\''"),
@@ -107,7 +107,7 @@ impl Shell {
         }
     }
 
-    /// Removes all variables.
+    /// Returns this shell's command for unsetting all variables that `kat-agent env` sets.
     fn unset(self) -> String {
         let names = [&[ENDPOINTS][..], &CERTIFICATES].concat();
         let each = |command: &str| {

@@ -17,7 +17,7 @@ use kat_server::errors::{Failure, Kind, Report};
 
 const FINISH: &str = "/kat.migration.Migration/Finish";
 
-/// The time for the call in which all members read their stores.
+/// The timeout of the call that finishes the migration, in which all members read their stores.
 const FINISH_WITHIN: Duration = Duration::from_secs(200);
 
 /// How long the call is repeated while the cluster elects a leader or changes its members.
@@ -45,7 +45,8 @@ pub(crate) fn run(args: &FinishArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Finishes the migration through the first endpoint that runs kat. Returns the earlier phase.
+/// Finishes the migration through the first endpoint that runs kat. The response shows whether the
+/// migration was already finished before this call.
 async fn finish(args: &FinishArgs) -> Result<FinishResponse, Report> {
     // Scripts expect the exit code 2 from this command for unusable TLS files.
     let remote =
@@ -82,7 +83,8 @@ fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> R
     Err(Kind::UNCONFIRMED.report(what, fix))
 }
 
-/// Logs in, and returns the phase of a member. One that cannot check the login is passed over.
+/// Logs in, and returns a member's cluster ID and migration phase. If the member cannot check the
+/// login, this fails and the caller tries the next endpoint.
 async fn phase(member: &Connection, limit: Duration) -> Result<FinishResponse, Status> {
     let login = timeout(limit, Box::pin(retry(|| member.log_in(), lacks_quorum))).await;
     login.map_err(|_elapsed| Status::deadline_exceeded("timed out"))??;
@@ -90,7 +92,7 @@ async fn phase(member: &Connection, limit: Duration) -> Result<FinishResponse, S
     member.call(FINISH, FinishRequest { cluster_id: 0 }, limit).await
 }
 
-/// Repeats a call for a while if its error is transient.
+/// Retries a call for up to `RETRY_FOR` while its error is transient.
 async fn retry<T, F: Future<Output = Result<T, Status>>>(
     call: impl Fn() -> F,
     is_transient: fn(&Status) -> bool,

@@ -51,7 +51,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Writes a failure in this format.
+    /// Formats a failure as text or as JSON.
     pub(crate) fn describe(self, failure: &Failure) -> String {
         match self {
             Format::Text => failure.to_string(),
@@ -74,7 +74,7 @@ impl Global {
         }
     }
 
-    /// Does the same for an answer, and names its member if it has one.
+    /// Prints a query's result in the chosen format, and names the member that answered, if any.
     pub(crate) fn show_answer(&self, asked: Option<&Asked>, json: &impl Serialize, text: &str) {
         let Some(asked) = asked else { return self.show(json, text) };
         let mut json = serde_json::json!(json);
@@ -87,7 +87,7 @@ impl Global {
         self.data_dir.as_deref()
     }
 
-    /// Returns the flags with an absolute data directory. `kat-agent etcd` accepts relative paths.
+    /// Returns the flags with `--data-dir` made absolute: `kat-agent etcd` accepts relative paths.
     pub(crate) fn with_absolute_data_dir(&self) -> Global {
         let relative = self.data_dir.as_ref().filter(|path| !path.starts_with('/'));
         let absolute = relative.and_then(|path| std::fs::canonicalize(path).ok());
@@ -95,7 +95,8 @@ impl Global {
         Global { data_dir: absolute.or_else(|| self.data_dir.clone()), ..self.clone() }
     }
 
-    /// Returns the flags as arguments, unless they cannot be repeated: standard input is read once.
+    /// Returns the global flags as arguments for a restart; `None` if the configuration comes from
+    /// standard input, which can be read only once.
     pub(crate) fn arguments(&self) -> Option<Vec<OsString>> {
         let texts = [
             ("--data-dir", &self.data_dir),
@@ -170,7 +171,7 @@ pub(crate) fn print_error(text: impl Display) {
     writeln!(io::stderr(), "{}", escaped(&text.to_string())).ok();
 }
 
-/// Runs a future to completion, on a thread for each processor.
+/// Runs a future to completion, on a new tokio runtime with one thread per processor.
 pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|why| {

@@ -59,7 +59,7 @@ pub(crate) struct HistoryArgs {
     endpoints: EndpointArgs,
 }
 
-/// Asks a member or reads the archive, and prints the revisions.
+/// Queries a member or reads the archive, and prints the matching revisions.
 pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
     let &HistoryArgs { prefix, since, until, diff, limit, .. } = args;
     let (key, client) = (with_raw_bytes(&args.target), args.client.clone());
@@ -82,7 +82,7 @@ pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the table of some revisions, a line each after the headings.
+/// Formats revisions as a table: a line of headings, and one line per revision.
 pub(crate) fn rows(rows: &[Row]) -> String {
     let cells = |row: &Row| {
         let time = row.millis.map_or("unknown".to_owned(), |millis| short_time(millis, false));

@@ -26,7 +26,7 @@ const EXAMPLES: &str = "Examples:
 /// How often progress is printed if standard output is not a terminal.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
-/// The column of the durations.
+/// The terminal column at which the duration of each join step is printed.
 const WIDTH: usize = 48;
 
 /// `kat-agent join ...`
@@ -86,7 +86,8 @@ pub(crate) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
     }
 }
 
-/// Prints the steps of the join. On a terminal, each line of progress replaces the last.
+/// Returns a callback that prints the join's steps. On a terminal, each progress line overwrites
+/// the previous line.
 fn tell() -> OnJoinProgress {
     let is_terminal = stdout().is_terminal();
     // When progress was last printed.

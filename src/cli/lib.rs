@@ -4,7 +4,7 @@
 //!
 //! - `command.rs` dispatches the command and returns the exit code.
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
-//! - `endpoints.rs` has etcdctl's flags, for the commands that ask any kind of member.
+//! - `endpoints.rs` has etcdctl's flags, for the commands that query any kind of member.
 //! - `source.rs` has the flags that name an archive, and chooses whether a member reads it.
 //! - `confirm.rs` prompts for the cluster name; `password.rs` reads a password.
 //! - `progress.rs` reports progress, and `table.rs` aligns columns.
@@ -15,7 +15,7 @@
 //! Results go to standard output, and everything else to standard error. Every flag has an
 //! effect, except some of etcd's.
 //!
-//! This crate is a part of `kat`, and promises nothing by itself.
+//! This crate is internal to `kat`, and has no stable interface.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "commands print their results")]
 

@@ -38,7 +38,7 @@ enum MemberCommand {
     },
 }
 
-/// Shows what the cluster would tolerate, asks for confirmation, and removes the member.
+/// Shows the fault tolerance that would remain, asks for confirmation, and removes the member.
 pub(crate) fn run(args: &MemberArgs, global: &Global) -> Result<(), Failure> {
     let MemberCommand::Remove { name, dry_run, confirm: name_given } = &args.command;
     let inputs = global.inputs();
@@ -50,7 +50,7 @@ pub(crate) fn run(args: &MemberArgs, global: &Global) -> Result<(), Failure> {
     let about = format!("Remove {}", text(&plan));
     let given = name_given.as_deref();
     block_on(confirm(given, &plan.cluster, &about, async || read_line()))??;
-    // By now another node may have the name.
+    // Remove by ID, because another node may have the name by now.
     let done = block_on(remove_member(inputs, &plan.id, false))??;
     show(&done, true, global.format());
     Ok(())
@@ -77,7 +77,7 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
     }
 }
 
-/// The lines about the access that the removed machine keeps.
+/// Describes the access that the removed machine keeps, through its certificate and the CA's key.
 fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
     let name = removal.name.escape_debug();
     let mut lines = Vec::new();

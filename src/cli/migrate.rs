@@ -129,7 +129,8 @@ fn print_checked(checked: &Checked, format: Format) {
     }
 }
 
-/// The release of etcd for a cluster version. etcd sets 3.0.0 until it knows all members' versions.
+/// Returns the etcd release for a cluster version, such as `3.5` for `3.5.0`. `None` for 3.0.0,
+/// which etcd sets until it knows the versions of all members.
 fn release(cluster_version: &str) -> Option<&str> {
     cluster_version.strip_suffix(".0").filter(|it| *it != "3.0")
 }

@@ -15,7 +15,7 @@ use kat_server::errors::{Failure, quoted};
 use kat_server::migration::TlsFiles;
 use kat_server::process::allow_restart;
 
-/// The heading of the flags of a node without a member.
+/// The help heading for the flags of a node that uses an external store.
 pub(crate) const EXTERNAL: &str = "External store";
 
 /// What a node is, for `init`, `join` and `run`.
@@ -120,7 +120,8 @@ pub(crate) fn greet_when_ready() -> OnReady {
     })
 }
 
-/// The commands work in a shell with this `PATH`, which may lack this program and etcdctl.
+/// Returns the text printed when the node is ready. Its suggested commands work in a shell with
+/// this `PATH`, which may lack kat-agent and etcdctl.
 fn greeting(ready: &Ready, program: &Path, path: &OsStr) -> String {
     let Ready { cluster, uid, node, client_urls, data_dir } = ready;
     let text = format!("\nCluster   {cluster}  (uid {uid})\nNode      {node}\n");

@@ -12,7 +12,7 @@ use kat_server::errors::{Kind, Report};
 /// The byte of Ctrl-C.
 const INTERRUPT: u8 = 3;
 
-/// Returns the text of `--password-file`, without its last line ends.
+/// Reads `--password-file`, and strips trailing line ends.
 pub(crate) fn read(file: &Path) -> Result<String, Report> {
     if file == Path::new("-") && io::stdin().is_terminal() {
         return ask();
@@ -43,7 +43,7 @@ pub(crate) fn ask() -> Result<String, Report> {
     let stdin = io::stdin();
     let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
     if let Some(before) = &before {
-        // Ctrl-C ends the line: as a signal it would leave the terminal without echo.
+        // Treat Ctrl-C as the end of the line: as a signal it would leave the echo turned off.
         let mut silent = before.clone();
         silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
         silent.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;

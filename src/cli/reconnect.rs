@@ -21,7 +21,7 @@ pub(crate) struct ReconnectArgs {
     addresses: Vec<String>,
 }
 
-/// Lets the node look for the other nodes, and prints which of them answer.
+/// Asks the local node to look for the other nodes at these addresses, and prints which answer.
 pub(crate) fn run(args: &ReconnectArgs, global: &Global) -> Result<(), Failure> {
     let node = local_node(global.inputs())?;
     let found: Reconnection = block_on(node.post(RECONNECT, &args.addresses))??;

@@ -54,7 +54,7 @@ fn argument(argument: &Arg) -> [String; 2] {
     [format!("`{}`", name.join(" ")), text]
 }
 
-/// The table of the flags that a command has under a heading.
+/// Returns the table of a command's flags that have this help heading.
 fn shared(command: &Command, heading: &str) -> String {
     let flags = command.get_arguments().filter(|it| it.get_help_heading() == Some(heading));
     table(["argument", "meaning"], flags.map(argument))
@@ -108,7 +108,7 @@ fn error_codes() -> String {
     table(["code", "exit", "meaning"], rows.into_values())
 }
 
-/// Each name of a metric in the source is followed by its help.
+/// Returns the table of metrics. In the source, each metric's name is followed by its help text.
 fn metrics() -> String {
     let mut rows = Vec::new();
     for file in files(&path("src")).iter().filter(|it| it.extension().is_some_and(|it| it == "rs"))

@@ -1,10 +1,10 @@
 //! `kat-agent cert rotate-ca`: replaces the CA of a running cluster.
 //!
-//! The command stops half way if clients on record would lose their access, so that they get new
+//! The command stops halfway if recorded clients would lose their access, so that they can get new
 //! certificates while both CAs are trusted.
 //!
-//! Nodes finish an interrupted rotation by themselves. The repeated command then only reports the
-//! end: another CA would lock out the clients that have just moved.
+//! Nodes finish an interrupted rotation by themselves. Repeating the command then only reports that
+//! the rotation has ended, because another new CA would lock out the clients that have just moved.
 
 use std::time::Duration;
 
@@ -26,9 +26,10 @@ const EXAMPLES: &str = "Examples:
 Without a flag, the old CA is dropped unless a client on record has no certificate of the new one.
 ";
 
-/// The time that the node has to publish its certificates. Commands also work without that step.
+/// The timeout for the node to publish its certificates. Commands also work without that step.
 const PUBLISH_WITHIN: Duration = Duration::from_secs(3);
-/// The time limits for members that answer and do their steps, and for silent members.
+/// The timeouts of a rotation step: while members make progress, and while only silent, outdated or
+/// stuck members remain.
 const STEPS_WITHIN: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -92,14 +93,14 @@ pub(crate) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets the node of this machine exchange its record of certificates with the cluster. Returns
-/// whether the exchange is complete; if not, the node repeats it later.
+/// Asks the local node to synchronise its certificate records with the cluster. Returns whether
+/// that succeeded; if not, the node retries later.
 pub(crate) async fn publish_certificates(inputs: Inputs) -> bool {
     let Ok(node) = local_node(inputs) else { return false };
     matches!(timeout(PUBLISH_WITHIN, node.post("/certs/publish", &())).await, Ok(Ok(())))
 }
 
-/// Takes the rotation of the CA to a goal, and waits until all members have reached the goal.
+/// Advances the CA rotation to `goal`, and waits until all members have reached that stage.
 async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationState, Failure> {
     let (node, begin) = (local_node(inputs)?, Instant::now());
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
@@ -130,7 +131,7 @@ async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationState, Failure>
     }
 }
 
-/// Refuses a node that still runs an older version than the command.
+/// Fails if the local node runs an older version of kat, which would keep its key in a rotation.
 fn check_version(state: &RotationState) -> Result<(), Report> {
     if state.replaces_key {
         return Ok(());
@@ -140,8 +141,8 @@ fn check_version(state: &RotationState) -> Result<(), Report> {
     Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
 }
 
-/// Fails a repeated command if a former member has the key of the present CA: the operator may
-/// have wanted a new rotation for that reason.
+/// Fails a repeated command if a former member has the current CA's key: the operator may have
+/// wanted a new rotation for that reason.
 fn check_not_exposed(state: &RotationState) -> Result<(), Report> {
     if state.exposed_to.is_empty() {
         return Ok(());
@@ -199,7 +200,7 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
     }
 }
 
-/// Says that removed nodes have had the key of the newest CA.
+/// Warns that these removed nodes have had the key of the newest CA, unless the list is empty.
 pub(crate) fn warn_of_exposure(nodes: &[String]) {
     if !nodes.is_empty() {
         let nodes = names(nodes);

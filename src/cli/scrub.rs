@@ -31,10 +31,10 @@ that finds damage repairs itself if its setting allows that.
 Exit codes: 0; 10 a member could not finish; 11 damage, or stores that differ.
 ";
 
-/// How long a member may take for a response.
+/// The timeout for a member's response to one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// How long a member that has answered may be away, such as for a restart.
+/// How long a scrubbing member may stay unreachable, such as for a restart, before it has failed.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 /// `kat-agent scrub ...`
@@ -45,7 +45,7 @@ pub(crate) struct ScrubArgs {
     endpoints: EndpointArgs,
 }
 
-/// The result of one member. A member that does not scrub has no outcome and no error.
+/// One member's scrub result. A member that does not support scrubs has no outcome and no error.
 #[derive(Debug, Serialize)]
 struct MemberScrub {
     id: String,
@@ -55,7 +55,7 @@ struct MemberScrub {
     error: Option<String>,
 }
 
-/// A scrub that the members run.
+/// The progress of one scrub across all members.
 #[derive(Default)]
 struct Round {
     members: Vec<MemberScrub>,
@@ -87,7 +87,7 @@ async fn scrub(target: Target, progress: Progress) -> Result<(Vec<MemberScrub>, 
         let mut round = Round::default();
         round.begin(target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?);
         while !round.arguments.since.is_empty() {
-            // The member that is asked may itself be away for a repair.
+            // The queried member may itself be down for a repair.
             let answers = target.ask_all(QUERY, &round.arguments, QUERY_TIMEOUT).await;
             round.update(answers.unwrap_or_default());
             let (done, total) =

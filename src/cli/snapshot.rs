@@ -132,7 +132,7 @@ struct RestoreArgs {
 pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
     match &args.command {
         SnapshotCommand::Save { file, transfer, endpoints } => {
-            // The command hashes and writes beside a node, whose clients come first.
+            // Hashing and writing compete with the running node, whose clients have priority.
             yield_to_others();
             block_on(save(file.as_deref(), *transfer, endpoints, global))?
         }
@@ -141,12 +141,12 @@ pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
     }
 }
 
-/// Compresses to standard output. Only a whole snapshot ends with gzip's checksum.
+/// A writer that gzips to standard output. Only a complete snapshot ends with gzip's checksum.
 struct Gzip;
 
 impl Gzip {
     fn encoder() -> MutexGuard<'static, GzEncoder<Stdout>> {
-        // A static is never dropped, which after a failure would add the checksum to a part.
+        // A static is never dropped. A drop would append the checksum to an incomplete snapshot.
         static ENCODER: LazyLock<Mutex<GzEncoder<Stdout>>> =
             LazyLock::new(|| Mutex::new(GzEncoder::new(stdout(), Compression::fast())));
         ENCODER.lock().unwrap_or_else(PoisonError::into_inner)
@@ -267,7 +267,7 @@ fn row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
     printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}")).into_owned()
 }
 
-/// Describes why a file was not verified, which says nothing about its content.
+/// Describes why a backup file could not be verified. The file may still be intact.
 fn unchecked(report: &Report) -> String {
     report.why.as_ref().map_or(report.what.clone(), |why| format!("{}: {why}", report.what))
 }
@@ -369,7 +369,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives a snapshot to the member of this pod. That has no data, so nothing is to be confirmed.
+/// Hands a snapshot to this pod's member, which has no data yet and so needs no confirmation.
 async fn upload(
     args: &RestoreArgs,
     options: RestoreOptions,
@@ -390,7 +390,8 @@ async fn upload(
     Ok(())
 }
 
-/// Returns the archive and its state, if the argument is a URL or a directory with timelines.
+/// Returns the archive's settings and the state to restore, if the argument is a URL or an archive
+/// directory; `None` if the argument is a snapshot file.
 fn archive(args: &RestoreArgs, global: &Global) -> Result<Option<(Settings, Wanted)>, Failure> {
     let (text, wanted) = (args.file.to_string_lossy(), args.point.wanted(&args.within));
     let is_url = text.contains("://") && !args.file.exists();

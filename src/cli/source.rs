@@ -1,5 +1,5 @@
-//! The flags that name an archive and a point in it, and the choice between a member and the
-//! archive itself.
+//! The flags that name an archive and a point in it, and the choice between querying a member and
+//! reading the archive directly.
 
 use std::env;
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ pub(crate) struct PointArgs {
     revision: Option<i64>,
 }
 
-/// The reader of the archive for a command.
+/// The way a command reads the archive: through a member, or directly.
 pub(crate) enum Source {
     Member(Target),
     Archive(Settings),
@@ -71,7 +71,7 @@ impl PointArgs {
 }
 
 impl SourceArgs {
-    /// Returns the archive that the flags name, or else the variables, or else the node.
+    /// Returns the archive's settings from the flags, the environment or the node, in that order.
     pub(crate) fn settings(&self, global: &Global) -> Result<Settings, Failure> {
         let fix = "name it with --archive URL or KAT_ARCHIVE";
         Ok(self.find(global)?.ok_or_else(|| Report::usage("no archive is configured here", fix))?)
@@ -113,8 +113,9 @@ impl SourceArgs {
         }
     }
 
-    /// Returns the member that the flags name, or the node. If there is neither, returns the member
-    /// on etcd's default endpoint if it has the archive of the variables.
+    /// Returns the member that the flags name, or the local node. If there is neither, returns the
+    /// member on etcd's default endpoint, provided that it uses the archive named in the
+    /// environment.
     pub(crate) async fn member(
         &self,
         endpoints: &EndpointArgs,
@@ -134,7 +135,8 @@ impl SourceArgs {
         }
     }
 
-    /// Chooses a member, unless the flags name an archive or no member runs.
+    /// Chooses to query a member, or to read the archive directly if the flags name one or no
+    /// member runs.
     pub(crate) async fn choose(
         &self,
         endpoints: &EndpointArgs,
@@ -158,7 +160,8 @@ impl SourceArgs {
     }
 }
 
-/// Asks a member a query that reads the archive or the history.
+/// Sends a member a query that reads the archive or the history. Returns the answer, and which
+/// member gave it.
 pub(crate) async fn ask<A: DeserializeOwned>(
     target: &Target,
     name: &str,
@@ -169,7 +172,7 @@ pub(crate) async fn ask<A: DeserializeOwned>(
     Ok((answer?, Some(asked)))
 }
 
-/// Opens an archive whose reads count as progress, and stop with the command.
+/// Opens an archive whose reads count in `progress`, and stop if the command is interrupted.
 pub(crate) fn open(settings: &Settings, progress: &Progress) -> Result<Archive, Error> {
     let (counters, stop) = progress.share("Reading the archive");
     let mut archive = Archive::open(settings, stop)?;
@@ -177,8 +180,8 @@ pub(crate) fn open(settings: &Settings, progress: &Progress) -> Result<Archive, 
     Ok(archive)
 }
 
-/// Chooses the directory for temporary files, which are as large as a store. `/tmp` is often in
-/// memory.
+/// Chooses the directory for temporary files, which are as large as a store. `/var/tmp` is
+/// preferred, because `/tmp` is often in memory.
 pub(crate) fn temporary() -> Scratch {
     let large =
         Some(PathBuf::from("/var/tmp")).filter(|it| env::var_os("TMPDIR").is_none() && it.is_dir());

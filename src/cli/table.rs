@@ -4,9 +4,9 @@ use unicode_width::UnicodeWidthChar as _;
 
 use kat_server::log::printable;
 
-/// A wider cell shifts only the rest of its own row.
+/// The maximum column width. A wider cell shifts only the rest of its own row.
 pub(crate) const WIDTH_MAX: usize = 100;
-/// The spaces between two columns.
+/// The number of spaces between two columns.
 pub(crate) const GAP: usize = 2;
 
 /// Returns the headings and the rows, one line each, with control characters escaped.
@@ -29,13 +29,13 @@ pub(crate) fn align(lines: &[Vec<String>]) -> String {
     lines.iter().map(|row| format!("{}\n", line(row).trim_end())).collect()
 }
 
-/// The columns that a text takes in a terminal.
+/// Returns the display width of a text, in terminal columns.
 pub(crate) fn width(text: &str) -> usize {
     text.chars().map(|letter| letter.width().unwrap_or(0)).sum()
 }
 
-/// Replaces the middle of a wider text with dots. It keeps more of the end, where keys and
-/// addresses differ.
+/// Shortens a text to `columns` by replacing its middle with dots. More of the end is kept, because
+/// keys and addresses differ there.
 pub(crate) fn shorten(text: &str, columns: usize) -> String {
     if width(text) <= columns {
         return text.to_owned();

@@ -94,7 +94,7 @@ pub(crate) fn run(args: &TokenArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the command alone to standard output, so that a script can use it.
+/// Prints a new token. Only the join command goes to standard output, so that a script can use it.
 fn show(token: &NewToken, format: Format) {
     let NewToken { token, url, expires } = token;
     let command = format!("kat-agent join {url} --token {token}");
@@ -111,7 +111,7 @@ fn show(token: &NewToken, format: Format) {
     }
 }
 
-/// Reads the lifetime of a token or a certificate, whose expiry has whole seconds.
+/// Parses the lifetime of a token or certificate. It must be at least 1s, the resolution of expiry.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let found = parse_duration(text).filter(|time| time.as_secs() > 0);
     found.ok_or_else(|| "write a duration of at least 1s, such as 30m, 1h30m or 2d".to_owned())

@@ -25,7 +25,7 @@ are skipped. A repeat is safe.
 ";
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3600);
-/// The skipped keys that the text names for each reason.
+/// The maximum number of skipped keys that the output lists for each reason.
 const NAMED_MAX: usize = 5;
 
 /// `kat-agent undo ...`
@@ -62,7 +62,7 @@ pub(crate) struct UndoArgs {
     endpoints: EndpointArgs,
 }
 
-/// Has a member plan the undo, or carry it out.
+/// Asks a member to plan the undo, or with `--confirm` to carry it out, and prints the result.
 pub(crate) fn run(args: &UndoArgs, global: &Global) -> Result<(), Failure> {
     let &UndoArgs { prefix, to, until, confirm, .. } = args;
     let target = match (args.revision, args.namespace.clone(), args.target.as_deref().zip(to)) {
@@ -107,8 +107,8 @@ fn phrase(outcome: Outcome, count: usize, is_done: bool) -> String {
     }
 }
 
-/// Describes a plan or its result. With `is_open`, a later run would choose other revisions, so the
-/// suggested command names them.
+/// Describes an undo plan or its result. `is_open` means that a later run could select other
+/// revisions, so the suggested command names the revisions explicitly.
 fn text(report: &Report, is_open: bool) -> Vec<String> {
     let (to, until) = (report.to_revision, report.until_revision);
     let mut lines = vec![match &report.change {

@@ -7,7 +7,7 @@ use crate::global::Global;
 use kat_wire::api::ETCD_VERSION;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The commit that `build.rs` has found, or nothing.
+/// The commit that the program was built from, as `build.rs` found it; empty if unknown.
 const COMMIT: &str = env!("KAT_BUILT_FROM");
 
 const EXAMPLES: &str = "Examples:

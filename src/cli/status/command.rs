@@ -40,17 +40,17 @@ const STOPPED: u8 = 3;
 const DEGRADED: u8 = 20;
 const CRITICAL: u8 = 21;
 
-/// The cell for a value that this node does not know.
+/// The table cell for a value that this node does not know.
 const UNKNOWN: &str = "unknown";
-/// The cell without a value.
+/// The table cell for a value that does not exist.
 const NONE: &str = "-";
 
-/// The columns of the table.
+/// The column headings of the member table.
 const COLUMNS: [&str; 9] =
     ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION", "ADDRESS"];
 const COLUMNS_MIN: usize = 3;
 
-/// The cells of a line of the table.
+/// One row of the member table.
 type Row = [String; COLUMNS.len()];
 
 /// `kat-agent status ...`
@@ -80,7 +80,7 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
             verdict => Ok(verdict?),
         },
     };
-    // A pipe gets whole lines.
+    // Output to a pipe has no width, and is not wrapped.
     let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
     let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
@@ -160,7 +160,7 @@ fn title(cluster: &str, uid: &str) -> String {
     format!("Cluster  {cluster} (uid {begin}..)")
 }
 
-/// Appends one line, whatever the names in it contain.
+/// Appends one line, with control characters escaped so that no name can break the line.
 fn line(text: &mut String, line: &str) {
     writeln!(text, "{}", printable(line)).expect("memory takes any text");
 }
@@ -171,7 +171,7 @@ fn sentence(text: &str) -> String {
     letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }
 
-/// The cells of a member.
+/// Returns a member's row of the member table.
 fn row(node: &NodeStatus, status: &Verdict) -> Row {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };

@@ -1,6 +1,6 @@
 //! `kat-agent status`.
 //!
-//! `command.rs` asks and prints. `wrap.rs` fits the lines into a terminal.
+//! `command.rs` queries and prints the status. `wrap.rs` fits the lines into a terminal.
 
 mod command;
 pub(crate) mod wrap;

@@ -4,7 +4,7 @@ use unicode_width::UnicodeWidthStr as _;
 
 const INDENT: &str = "   ";
 
-/// Breaks a line between words. Commands at its end get one line, so that they can be copied.
+/// Word-wraps a line to `width` columns. Trailing shell commands stay on one line, for copying.
 pub(crate) fn line(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();

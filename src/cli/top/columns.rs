@@ -1,6 +1,6 @@
 //! The columns of each view of `top`, and the table that fits them into a width.
 //!
-//! Names lose their middle first, then whole columns are left out. Figures are not shortened.
+//! To fit, names are shortened first, then whole columns are dropped. Numbers are never shortened.
 
 use serde::Serialize;
 
@@ -10,10 +10,10 @@ use kat_server::log::printable;
 use kat_server::member::status::Asked;
 use kat_server::member::top::{By, Row, Top};
 
-/// The cell without a value.
+/// The table cell for a value that does not exist.
 const NONE: &str = "-";
 
-/// The columns in the order in which a narrow table loses them.
+/// The headings of the columns that a narrow table drops, in the order in which they are dropped.
 const OPTIONAL: [&str; 12] = [
     "MEMBERS",
     "CREATED/s",
@@ -59,7 +59,7 @@ pub(super) struct Answer {
 /// A column of the table.
 pub(super) struct Column {
     pub(super) heading: &'static str,
-    /// The width that it keeps while another column can be left out.
+    /// The minimum width that the column keeps, as long as another column can be dropped instead.
     width_min: usize,
     content: Content,
 }
@@ -77,7 +77,8 @@ impl Answer {
         table + &notes.map(|note| printable(&note).into_owned()).collect::<Vec<_>>().join("\n")
     }
 
-    /// Names the member that was asked, and the members that the figures cover and lack.
+    /// Returns a line that names the queried member, and the members included in or missing from
+    /// the figures.
     pub(super) fn source(&self) -> String {
         let Top { seconds, members, missing, .. } = &self.top;
         let missing: String = missing.iter().map(|it| format!(", not {}", it.member)).collect();
@@ -100,7 +101,7 @@ impl Column {
         matches!(self.content, Content::Figure(..))
     }
 
-    /// The number by which the rows are sorted.
+    /// Returns this column's numeric value in a row, for sorting; 0 for a column of names.
     pub(super) fn value(&self, row: &Row) -> f64 {
         if let Content::Figure(value, _) = self.content { value(row) } else { 0.0 }
     }
@@ -128,7 +129,7 @@ pub(super) fn of(by: By) -> &'static [Column] {
     }
 }
 
-/// Returns the table. In any width it keeps the first column, and the one that orders the rows.
+/// Formats the table to fit `width`. The first column and the sort column are never dropped.
 pub(super) fn table(by: By, rows: &[&Row], order: &Column, width: Option<usize>) -> String {
     let mut columns: Vec<_> = of(by).iter().map(|column| (column, column.cells(rows))).collect();
     if let Some(width) = width {
@@ -139,7 +140,7 @@ pub(super) fn table(by: By, rows: &[&Row], order: &Column, width: Option<usize>)
 }
 
 fn fit(columns: &mut Vec<(&Column, Vec<String>)>, kept: [&str; 2], width: usize) {
-    // The widths, if each name has so many columns more than its least.
+    // The column widths if each column may exceed its minimum width by `more`.
     let widths = |columns: &[(&Column, Vec<String>)], more: usize| -> Vec<usize> {
         let widest = |cells: &[String]| cells.iter().map(|it| table::width(it)).max().unwrap_or(0);
         let most = |column: &Column| (column.width_min + more).min(WIDTH_MAX);

@@ -1,4 +1,4 @@
-//! The flags of `kat-agent top`, and the loop that asks a member and redraws.
+//! The flags of `kat-agent top`, and the loop that queries a member and redraws.
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long the member that merges the table may take, besides waiting for the other members.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The rows that the operator can scroll, sort and filter.
+/// The default number of rows fetched for the interactive view, to scroll, sort and filter.
 const SCREEN_ROWS: usize = 1000;
 
 /// `kat-agent top ...`
@@ -77,8 +77,8 @@ async fn ask(target: Target, view: usize, limit: Option<usize>) -> Result<Answer
     Ok(Answer { top, asked })
 }
 
-/// Handles keys on this thread, while queries run on the threads of the runtime. An error replaces
-/// the table, because the member may only be restarting.
+/// Runs the interactive view: handles keys on this thread, while queries run on the runtime. A
+/// query error is shown in place of the table and is not fatal, as the member may be restarting.
 fn interact(mut screen: Screen, target: &Target, limit: Option<usize>) -> io::Result<()> {
     let mut terminal = Terminal::open()?;
     let (mut query, mut asked_at, mut drawn) = (JoinSet::new(), Instant::now(), None);
@@ -102,7 +102,7 @@ fn interact(mut screen: Screen, target: &Target, limit: Option<usize>) -> io::Re
             asked_at = Instant::now();
         }
         screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + ASK_EVERY < asked_at.elapsed();
-        // A frame in each second also repairs the screen after a stop, or after foreign output.
+        // Redrawing every second also repairs the screen after a suspend, or after other output.
         let frame @ ((width, height), _) = (terminal::size(), start.elapsed().as_secs());
         if drawn.replace(frame) != Some(frame) {
             terminal.draw(&screen.lines(width, height))?;

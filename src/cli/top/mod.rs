@@ -1,7 +1,7 @@
 //! `kat-agent top`: shows which prefixes, clients, keys and watches load the cluster.
 //!
-//! `command.rs` asks a member, and `columns.rs` makes a table of its answer. `screen.rs` turns keys
-//! and answers into lines, without any I/O. Only `terminal.rs` changes the terminal.
+//! `command.rs` queries a member, and `columns.rs` formats the answer as a table. `screen.rs` turns
+//! key presses and answers into lines, without any I/O. Only `terminal.rs` touches the terminal.
 
 mod columns;
 mod command;

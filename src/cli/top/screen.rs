@@ -28,7 +28,7 @@ pub(super) const VIEWS: [(By, &str); 4] =
 /// The state of the interactive view.
 #[derive(Default)]
 pub(super) struct Screen {
-    /// An index of [`VIEWS`].
+    /// The current view, as an index into [`VIEWS`].
     pub(super) view: usize,
     /// The last answer for this view, or its error.
     pub(super) answer: Option<Result<Answer, String>>,
@@ -37,15 +37,15 @@ pub(super) struct Screen {
     pub(super) is_paused: bool,
     pub(super) mode: Mode,
     filter: String,
-    /// The steps from WORK to the figure that orders the rows.
+    /// The sort column, as an offset from the column WORK among the numeric columns.
     sort: isize,
     selected: usize,
-    /// The first visible row, and the room for rows.
+    /// The index of the first visible row; `page` is the number of rows that fit on the screen.
     first: usize,
     page: usize,
 }
 
-/// The meaning of the next key.
+/// The input mode, which decides how the next key press is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
     #[default]
@@ -98,7 +98,8 @@ impl Screen {
         }
     }
 
-    /// Returns `height` lines of at most `width` columns. In a low terminal, rows come first.
+    /// Renders `height` lines of at most `width` columns. In a short terminal, table rows have
+    /// priority over headers and notes.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<Line> {
         let has_footer = height > 4 || self.mode == Mode::Filter;
         let room = height - usize::from(has_footer);
@@ -159,7 +160,7 @@ impl Screen {
 
     fn order(&self) -> &'static Column {
         let figures = || columns::of(VIEWS[self.view].0).iter().filter(|it| it.is_figure());
-        // WORK is the last figure of every view.
+        // WORK is the last numeric column of every view.
         let at = (self.sort - 1).rem_euclid(figures().count().cast_signed());
         figures().nth(at.cast_unsigned()).unwrap_or(&WORK)
     }

@@ -34,7 +34,7 @@ pub(super) struct Terminal {
 /// A line without control characters, and whether it is highlighted.
 pub(super) type Line = (String, bool);
 
-/// Returns the columns and the lines of the terminal. A serial line reports none.
+/// Returns the terminal's columns and lines; 80 by 24 if it reports none, as a serial line does.
 pub(super) fn size() -> (usize, usize) {
     let size = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
@@ -102,7 +102,7 @@ impl Terminal {
         Ok(tcsetattr(stdout(), OptionalActions::Now, &modes)?)
     }
 
-    /// Ignores errors: they mean that the terminal is closed.
+    /// Leaves the alternate screen and raw mode. Errors are ignored: the terminal is then closed.
     fn restore(&mut self) {
         if std::mem::take(&mut self.is_entered) {
             write(LEAVE).ok();
