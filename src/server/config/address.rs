@@ -3,8 +3,8 @@
 //! An address that the operator gives may be outside this machine, for example that of a router
 //! that forwards ports. Then the node listens at the source address of the default route.
 //!
-//! With `auto` it is the address that the node had before, as long as this machine has it: a new
-//! route, such as that of a VPN, does not move a node. A node that joins has the address from
+//! With `auto`, the node keeps its previous address as long as this machine has that address: a new
+//! route, such as that of a VPN, does not move a node. A joining node uses the source address from
 //! which it reaches the cluster.
 //!
 //! A machine without a default route, such as one in an isolated LAN, uses the address of its
@@ -19,12 +19,12 @@ use kat_proto::endpoint::{Endpoint, Socket};
 /// The value of `advertiseAddress` with which the node chooses its address.
 pub(super) const AUTO: &str = "auto";
 
-/// Where other nodes reach this one.
+/// The advertised host of this node, and the IP address on which the node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// What they are told: an IP address or a DNS name.
+    /// The IP address or DNS name that is advertised to other nodes.
     pub host: String,
-    /// Where this node listens.
+    /// The IP address on which this node listens.
     pub ip: IpAddr,
 }
 
@@ -39,23 +39,24 @@ impl Address {
         Address { host: ip.to_string(), ip }
     }
 
-    /// The address from which this machine reaches a server, unless it is a loopback address.
+    /// Returns the source address from which this machine reaches a server, unless it is loopback.
     #[doc(hidden)]
     pub fn toward(server: &Endpoint) -> Option<IpAddr> {
         let Socket::Tcp(host, port) = &server.socket else { return None };
         (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_toward)
     }
 
-    /// Tells whether this machine has an address.
+    /// Returns whether an IP address is assigned to this machine.
     #[doc(hidden)]
     pub fn is_here(ip: IpAddr) -> bool {
         is_here(ip)
     }
 
-    /// Finds the address for a value of `advertiseAddress`. `last` is that of the last start.
+    /// Finds the address for a value of `advertiseAddress`. `last` is the node's IP address at its
+    /// previous start.
     ///
-    /// If a DNS name does not resolve, the reason is returned too. The node can start at the
-    /// address nevertheless.
+    /// The second result is the error of a DNS name that does not resolve. The node can start at
+    /// the returned address nevertheless.
     pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
         if field == AUTO {
@@ -75,7 +76,7 @@ impl Address {
                 return (named(ip), Err(why.to_string()));
             }
         };
-        // Some systems give their own name a loopback address, where others cannot reach it.
+        // Some systems resolve their own host name to loopback, which other nodes cannot reach.
         let is_local = ["localhost", "localhost.localdomain"].contains(&field);
         let mut usable = found.iter().copied().filter(|ip| is_local || !ip.is_loopback());
         let ip = usable.find(|ip| is_here(*ip)).or_else(source);

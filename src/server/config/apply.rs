@@ -1,4 +1,4 @@
-//! What a file changes in a cluster that exists: `kat-agent config apply`.
+//! Computes the changes that `kat-agent config apply` makes to an existing cluster's configuration.
 //!
 //! The command reads the file, and sends its fields as [`Wanted`] to a running node. The node
 //! compares them with the configuration in the store. Fields that the file does not have stay
@@ -16,16 +16,16 @@ use super::load::{Config, parse};
 use super::spec::Spec;
 use super::value::Value;
 
-/// The fields of a file.
+/// The fields that a configuration file sets, as `config apply` sends them to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// `metadata.name`.
+    /// The cluster's name, from `metadata.name`.
     pub cluster: String,
-    /// All other fields, with dots.
+    /// The values of all other fields, by dotted path.
     pub fields: Map<String, Json>,
 }
 
-/// When a change takes effect.
+/// The time at which a configuration change takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Effect {
@@ -33,43 +33,43 @@ pub enum Effect {
     Now,
     /// On each node when it restarts.
     Restart,
-    /// In a later phase of KAT.
+    /// Not yet: the field is reserved for a later version of KAT.
     Later,
 }
 
-/// A field that gets another value.
+/// A change to the value of one configuration field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The field.
+    /// The dotted path of the field.
     pub field: String,
-    /// The value that it had.
+    /// The previous value.
     pub from: Json,
     /// The new value.
     pub to: Json,
-    /// When it takes effect.
+    /// The time at which the change takes effect.
     pub effect: Effect,
 }
 
-/// A field that keeps its value.
+/// A configuration change that was refused, so the field keeps its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// The field.
+    /// The dotted path of the field.
     pub field: String,
-    /// Why.
+    /// The reason for the refusal.
     pub why: String,
 }
 
-/// What comes of a file.
+/// The outcome of comparing a configuration file with the stored configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// What the file changes.
+    /// The accepted changes.
     pub changed: Vec<Change>,
-    /// What it may not change.
+    /// The refused changes.
     pub refused: Vec<Refused>,
 }
 
 impl Config {
-    /// The fields that the file has.
+    /// Returns the fields that the configuration file sets.
     pub fn wanted(&self) -> Wanted {
         let is_written = |field: &&Field| {
             field.path != "metadata.name"
@@ -80,7 +80,7 @@ impl Config {
         Wanted { cluster: self.name.clone(), fields: fields.collect() }
     }
 
-    /// The fields of the file that are reserved for later phases of KAT.
+    /// Returns the paths of the file's fields that are reserved for later versions of KAT.
     pub fn reserved(&self) -> Vec<&'static str> {
         let written = self.wanted().fields;
         let reserved = FIELDS.iter().filter(|field| field.change == LATER);
@@ -89,12 +89,12 @@ impl Config {
 }
 
 impl Wanted {
-    /// Compares the fields with the configuration in the store, and returns the new one.
-    /// `node` is the configuration of the node that compares. `refuse` returns why a field may
-    /// not have its new value, if so.
+    /// Compares the fields with the stored configuration `cluster_json`, and returns the changes
+    /// and the new configuration. `node` is the configuration of the node that compares. `refuse`
+    /// returns the reason why a field may not have its new value, or `None` to accept the value.
     ///
     /// # Errors
-    /// The stored configuration cannot be read, or the new one contradicts itself.
+    /// The stored configuration cannot be read, or fields of the new configuration conflict.
     pub fn compare(
         &self,
         cluster_json: &str,
@@ -135,7 +135,7 @@ impl Wanted {
     }
 }
 
-/// Returns how one stored configuration differs from an older one; nothing if one of them
+/// Returns the changes between two stored configurations, both in JSON. The list is empty if either
 /// cannot be read.
 pub fn differences(older: &str, newer: &str) -> Vec<Change> {
     let (Ok(older), Ok(newer)) = (Spec::from_cluster_json(older), Spec::from_cluster_json(newer))
@@ -160,7 +160,7 @@ fn effect(field: &Field) -> Effect {
     }
 }
 
-/// Reads a field that another version of the command may have sent.
+/// Validates a field of a request, which another version of `config apply` may have sent.
 fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
     let fix = "run the command with the same binary as the node";
     let unknown = || Problem::new(Kind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);

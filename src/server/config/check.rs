@@ -1,7 +1,7 @@
-//! Contradictions between fields, each of them legal by itself.
+//! Finds conflicts between configuration fields that are each valid alone.
 //!
-//! Deliberately not here: anything outside the configuration. Fields that are reserved for later
-//! get only a warning.
+//! Nothing outside the configuration is checked. A conflict between fields that are reserved for
+//! later versions is only a warning.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ use super::spec::Spec;
 use kat_proto::endpoint::Endpoint;
 
 impl Layers<'_> {
-    /// Checks everything that takes more than one field.
+    /// Checks all rules that involve more than one field.
     pub(super) fn check(&mut self, spec: &Spec) {
         self.check_ports(spec);
         for (field, urls) in [
@@ -51,7 +51,8 @@ impl Layers<'_> {
             }
             for other in urls.iter().filter_map(Endpoint::port) {
                 ports.push((field, other));
-                // The store has every field, also those that were never set.
+                // The store has every field, so a stored port does not mean that the operator set
+                // it.
                 let origin = self.origins.get(port_field);
                 if other != port && origin.is_some_and(|origin| !matches!(origin, Origin::Store)) {
                     let what = format!("{field} has port {other}, but {port_field} is {port}");
@@ -129,7 +130,7 @@ impl Layers<'_> {
     }
 }
 
-/// Tells whether one directory contains the other, or both are the same.
+/// Returns whether one directory contains the other, or both are the same.
 pub fn are_nested(one: &Path, other: &Path) -> bool {
     one.starts_with(other) || other.starts_with(one)
 }

@@ -1,21 +1,21 @@
-//! What is wrong with a configuration, shown where it is wrong.
+//! The errors of an invalid configuration, and their display with source positions.
 //!
-//! A problem in a file points at it with carets; one in a flag or a variable
-//! names that. All problems of one reading come together, at most twenty.
-//! Deliberately not here: finding them.
+//! An error in a file is marked with carets; an error in a flag or an environment variable names
+//! the flag or variable. All errors of one load are reported together, up to twenty. Other modules
+//! find the errors.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::json;
 
-/// How many problems are shown; those beyond are counted.
+/// The maximum number of problems in a report. Further problems are only counted.
 pub(super) const PROBLEMS_MAX: usize = 20;
 
-/// How many characters of a line are shown around its carets.
+/// The maximum number of characters of a source line that are shown around its carets.
 const EXCERPT_MAX: usize = 120;
 
-/// A kind of mistake: its stable code, and the exit code of a process that ends because of it.
+/// A kind of configuration error: its stable error code, and the exit code that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind(pub(super) &'static (&'static str, u8));
 
@@ -48,70 +48,70 @@ impl Kind {
     pub const USAGE: Kind = Kind(&("KAT-E0901", 2));
 }
 
-/// A stretch of one line in a file.
+/// A span of characters within one line of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Place {
     /// The line, from 1.
     pub line: usize,
     /// The column of the first character, from 1.
     pub column: usize,
-    /// How many characters it is long, at least 1.
+    /// The length of the span in characters, at least 1.
     pub width: usize,
 }
 
-/// One mistake: what, where, why and how to mend it.
+/// One configuration error, with its position, its reason and a fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The kind of mistake.
+    /// The kind of error, which determines the error code and the exit code.
     pub kind: Kind,
-    /// What is wrong.
+    /// The error message.
     pub what: String,
-    /// Where in the file, the main place first, and what stands behind the carets.
+    /// The spans in the file, the primary span first, each with the hint printed after its carets.
     pub labels: Vec<(Place, String)>,
-    /// Where else: flags and variables.
+    /// The flags and environment variables that gave the invalid value.
     pub given_by: Vec<String>,
-    /// Why it is wrong, where no caret says so.
+    /// The reason for the error, if no hint at a caret gives it.
     pub why: Option<String>,
-    /// What to do.
+    /// The advice on how to fix the error.
     pub fix: Box<str>,
 }
 
 impl Problem {
-    /// Makes a problem that stands nowhere in a file.
+    /// Creates a problem without a position in a file.
     pub fn new(kind: Kind, what: impl Into<String>, fix: impl Into<String>) -> Self {
         let (what, fix) = (what.into(), fix.into().into_boxed_str());
         Self { kind, what, labels: Vec::new(), given_by: Vec::new(), why: None, fix }
     }
 
-    /// Adds the reason.
+    /// Sets the reason for the problem.
     #[must_use]
     pub fn because(self, why: impl Into<String>) -> Self {
         Self { why: Some(why.into()), ..self }
     }
 
-    /// Adds a place in the file, and what stands behind its carets.
+    /// Adds a span in the file, and the hint printed after its carets.
     pub(super) fn at(mut self, place: Place, hint: &str) -> Self {
         self.labels.push((place, hint.to_owned()));
         self
     }
 }
 
-/// Everything that is wrong, never nothing.
+/// The error of an invalid configuration: a non-empty list of problems.
 #[derive(Clone, Debug)]
 pub struct Invalid {
-    /// The mistakes, in the order of the file.
+    /// The problems, in the order of the file.
     pub problems: Vec<Problem>,
-    /// How many more there are.
+    /// The number of problems that were dropped because of `PROBLEMS_MAX`.
     hidden: usize,
-    /// How the file is called.
+    /// The file's name, as shown in the report.
     file: String,
     /// The text of the file.
     text: String,
 }
 
 impl Invalid {
-    /// Puts problems in order: usage, then the file from top to bottom, then
-    /// flags and variables.
+    /// Sorts the problems: usage errors, then the file from top to bottom, then flags and
+    /// variables. Keeps the first `PROBLEMS_MAX`.
     pub(super) fn new(mut problems: Vec<Problem>, file: &str, text: &str) -> Self {
         assert!(!problems.is_empty(), "a refusal has a reason");
         problems.sort_by_key(|problem| {
@@ -133,12 +133,12 @@ impl Invalid {
         self.problems[0].kind.0.0
     }
 
-    /// Tells whether nothing is wrong but that there is nothing yet.
+    /// Returns whether the only problem is that no configuration file was given or found.
     pub fn is_nothing(&self) -> bool {
         self.problems.iter().all(|problem| problem.kind == Kind::NOTHING)
     }
 
-    /// Returns the form of `-o json`: the first problem, then all of them.
+    /// Returns the error as `-o json` prints it: the first problem, then a list of all problems.
     pub fn to_json(&self) -> serde_json::Value {
         let one = |problem: &Problem| {
             let (place, hint) = problem.labels.first().cloned().unzip();
@@ -230,7 +230,7 @@ fn show_labels(
     Ok(())
 }
 
-/// Replaces what would move the cursor, character by character.
+/// Replaces each control or invisible character by one printable character, keeping the columns.
 fn printable(text: &str) -> String {
     let safe = |c: char| match c {
         '\t' => ' ',
@@ -240,18 +240,19 @@ fn printable(text: &str) -> String {
     text.chars().map(safe).collect()
 }
 
-/// Marks that reorder or hide the text around them.
+/// Returns whether a character is a Unicode mark that reorders or hides the text around it.
 pub(crate) fn is_invisible(c: char) -> bool {
     let marks = ['\u{200b}'..='\u{200f}', '\u{2028}'..='\u{202e}', '\u{2060}'..='\u{2069}'];
     c == '\u{feff}' || marks.iter().any(|marks| marks.contains(&c))
 }
 
-/// Asks for the nearest name within two letters, or one in another case.
+/// Returns a "did you mean" hint with the nearest known name, if that name is within two edits of
+/// `name` or differs only in case.
 pub(super) fn did_you_mean<'a>(
     name: &str,
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<String> {
-    // No known name is longer; it need not be measured.
+    // No known name is longer than 64 bytes, so a longer name needs no edit distance.
     let distance = |known: &str| match known.eq_ignore_ascii_case(name) {
         true => 0,
         false if name.len() > 64 => usize::MAX,

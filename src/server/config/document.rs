@@ -1,7 +1,7 @@
-//! From a tree of values to fields: what the file gives, and where.
+//! Maps the YAML tree of a configuration file to fields and their source positions.
 //!
-//! Knows the frame (`apiVersion`, `kind`, `metadata`, `spec`) and the names of
-//! all fields, but not what a field accepts.
+//! This module knows the top-level keys (`apiVersion`, `kind`, `metadata`, `spec`) and the names of
+//! all fields, but not the values that a field accepts.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use super::inputs::Origin;
 use super::layers::Layers;
 use super::value::{Body, Entry, Meaning, Value};
 
-/// The only `apiVersion`.
+/// The only accepted value of `apiVersion`.
 pub(super) const API_VERSION: &str = "kat.dws.rip/v1alpha1";
 
-/// The only `kind`.
+/// The only accepted value of `kind`.
 pub(super) const KIND: &str = "ClusterConfiguration";
 
 const LISTS_FIELDS: &str = "kat-agent config schema   lists every field";
 const PRINTS_EXAMPLE: &str = "kat-agent config example   prints a complete file";
 
 impl Layers<'_> {
-    /// Reads the whole file; returns where `metadata` stands.
+    /// Reads all fields of the file, and returns the position of the key `metadata`, if present.
     pub(super) fn document(&mut self, root: &Value) -> Option<Place> {
         let known = ["apiVersion", "kind", "metadata", "spec"];
         let entries = self.entries(root, "", &known)?;
@@ -48,7 +48,7 @@ impl Layers<'_> {
         Some(metadata.place)
     }
 
-    /// Reads a mapping whose fields have a common beginning.
+    /// Reads a mapping whose field paths begin with `prefix`. `place` names the mapping in errors.
     fn group(&mut self, value: &Value, place: &str, prefix: &str) {
         let known: Vec<_> = FIELDS.iter().filter_map(|field| below(field.path, prefix)).collect();
         for (name, entry) in self.entries(value, place, &known).unwrap_or_default() {
@@ -60,7 +60,8 @@ impl Layers<'_> {
         }
     }
 
-    /// Returns the known entries of a mapping by their proper name.
+    /// Returns the known entries of a mapping by canonical name, and reports unknown and duplicate
+    /// keys. Returns `None` if the value is not a mapping.
     fn entries<'a>(
         &mut self,
         value: &'a Value,
@@ -82,7 +83,7 @@ impl Layers<'_> {
         for entry in map {
             let proper = known.iter().copied().find(|proper| spells(&entry.key, proper));
             let name = proper.unwrap_or(&entry.key);
-            // A key can be as long as the file.
+            // Truncated for messages, because a key can be as long as the file.
             let key: String = name.chars().take(64).collect();
             if REMOVED.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
                 self.note(Some(entry.place), &format!("note: {name} has no effect any more"));
@@ -114,13 +115,13 @@ impl Layers<'_> {
     }
 }
 
-/// Returns the part of a path that follows a beginning, up to the next dot.
+/// Returns the component of a dotted path that follows `prefix`.
 fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let is_inside = prefix == "metadata." || !path.starts_with("metadata.");
     path.strip_prefix(prefix).filter(|_| is_inside)?.split('.').next()
 }
 
-/// Says where a field belongs that stands in the wrong mapping.
+/// Returns a hint that names the mapping in which a misplaced field belongs.
 fn home(key: &str) -> String {
     let mut homes = FIELDS.iter().filter_map(|field| match field.path.rsplit_once('.') {
         Some(("metadata", name)) => spells(key, name).then(|| "metadata".to_owned()),

@@ -1,7 +1,7 @@
-//! The table of all fields: names, shapes, scopes and defaults.
+//! The table of all configuration fields: names, value types (`Shape`), scopes and defaults.
 //!
-//! Reading, printing, the schema and the stored form walk this table. A new
-//! field is a row here, and a place in `spec.rs` if the agent reads it.
+//! Parsing, printing, the JSON Schema and the stored JSON are all derived from this table. A new
+//! field needs a row here, and a field of `Spec` if the agent reads it.
 
 use serde_json::{Value as Json, json};
 
@@ -13,7 +13,7 @@ use super::shape::Shape::{
 };
 use super::value::{Meaning, Value};
 
-/// Who shares a field.
+/// The scope of a configuration field: the whole cluster or one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     /// The cluster: the field is stored, and the same everywhere.
@@ -22,25 +22,25 @@ pub(super) enum Scope {
     Node,
 }
 
-/// When a new value takes effect, as the schema says it.
+/// The value of `Field::change`, and the schema's text, for a field that nothing reads yet.
 pub(super) const LATER: &str = "reserved: nothing reads it yet";
 const FIXED: &str = "fixed after init";
 const RESTART: &str = "applied at the next start";
 pub(super) const LIVE: &str = "applied live";
 
-/// A row of the table.
+/// The definition of one configuration field: a row of `FIELDS`.
 pub(super) struct Field {
-    /// The name, with dots; below `spec`, unless it begins with `metadata.`.
+    /// The dotted path of the field; relative to `spec`, unless it begins with `metadata.`.
     pub(super) path: &'static str,
-    /// The variable of the environment.
+    /// The environment variable that sets the field.
     pub(super) variable: &'static str,
     pub(super) scope: Scope,
-    /// When a new value takes effect.
+    /// The time at which a new value takes effect: `LATER`, `FIXED`, `RESTART` or `LIVE`.
     pub(super) change: &'static str,
     pub(super) shape: Shape,
     /// The default, as it would be typed after `--set`.
     default: &'static str,
-    /// What it is for.
+    /// The field's description, for the schema, the manual and error hints.
     pub(super) why: &'static str,
 }
 
@@ -146,7 +146,7 @@ pub(super) static FIELDS: &[Field] = &[
         "the file with the token for join.url"),
 ];
 
-/// Fields that 0.2.0 does not know. They are stored only if they differ from their default.
+/// Fields that kat 0.2.0 does not know. They are stored only if they differ from their default.
 pub(super) const SPARSE: &[&str] = &[
     "maxTxnOps",
     "maxRequestBytes",
@@ -158,7 +158,7 @@ pub(super) const SPARSE: &[&str] = &[
     ARCHIVE[3],
 ];
 
-/// The fields of the archive, in the order of its variables.
+/// The paths of the archive's fields, in the order of `kat_archive::VARIABLES`.
 pub(super) const ARCHIVE: [&str; 4] =
     ["archive.url", "archive.keyFile", "archive.credentials", "archive.retentionDays"];
 
@@ -166,25 +166,26 @@ pub(super) const ARCHIVE: [&str; 4] =
 pub(super) const REMOVED: &[&str] =
     &["backupCopies", "backupS3", "telemetry.otlpEndpoint", "telemetry.sampleRatio"];
 
-/// Whether a field, or the group that it was in, had a meaning in earlier versions.
+/// Returns whether a field, or the group that contains it, existed only in earlier versions.
 pub(super) fn is_removed(path: &str) -> bool {
     let group = path.split('.').next().unwrap_or(path);
     REMOVED.iter().any(|removed| *removed == path || *removed == group)
 }
 
-/// Returns the field of that name, in any spelling.
+/// Returns the field with the given dotted path, in any accepted spelling.
 pub(super) fn find(path: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| spells(path, field.path))
 }
 
-/// Tells whether a name stands for a proper one. Protobuf writes `clusterCIDR` as `cluster_cidr`,
-/// and in JSON as `clusterCidr`.
+/// Returns whether `name` is an accepted spelling of the canonical name `proper`. Protobuf writes
+/// `clusterCIDR` as `cluster_cidr`, and in JSON as `clusterCidr`.
 pub(super) fn spells(name: &str, proper: &str) -> bool {
     name.starts_with(char::is_lowercase) && name.replace('_', "").eq_ignore_ascii_case(proper)
 }
 
 impl Field {
-    /// Returns the default, null where the agent chooses or the operator must.
+    /// Returns the default value, or null if the agent chooses the value or the operator must set
+    /// it.
     pub(super) fn default(&self) -> Json {
         match (self.shape, self.default) {
             (Label | Path | Server, "") => Json::Null,

@@ -1,4 +1,4 @@
-//! Finding the file and reading it: at most so much, and only as text.
+//! Finds the configuration file and reads it as text, up to `CONFIG_BYTES_MAX` bytes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,12 +10,12 @@ use super::diagnose::{Invalid, Kind, Place, Problem};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 
-/// Where the file is.
+/// The location of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// At this path.
+    /// The file at this path.
     File(PathBuf),
-    /// On standard input.
+    /// Standard input.
     Stdin,
 }
 
@@ -29,18 +29,19 @@ impl ConfigSource {
     }
 }
 
-/// A file that was read.
+/// The name and content of a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Text {
-    /// How it is called in a report.
+    /// The file's name, as shown in error reports.
     pub(super) name: String,
-    /// Its path, `-` for standard input.
+    /// The file's path, or `-` for standard input.
     pub(super) path: PathBuf,
     pub(super) content: String,
 }
 
 impl Text {
-    /// Reads what was asked for, or the first file of the usual places.
+    /// Reads `source`, or else the file in `KAT_CONFIG`, or else the first default path that
+    /// exists. Returns `None` if there is no file.
     pub(super) fn find(
         source: Option<&ConfigSource>,
         environment: &BTreeMap<String, String>,
@@ -57,7 +58,7 @@ impl Text {
         }
     }
 
-    /// Standard input says it once, and a configuration may be loaded twice.
+    /// Reads standard input once and caches it, because a configuration may be loaded twice.
     fn stdin() -> Result<Self, Invalid> {
         static SAID: OnceLock<Result<Text, Invalid>> = OnceLock::new();
         let read = || Self::read("<stdin>", Path::new("-"), io::stdin().lock());
@@ -101,7 +102,7 @@ pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, Invalid> {
     })
 }
 
-/// The places where a file is looked for, in order.
+/// Returns the default paths of the configuration file, in search order.
 fn usual_places(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
     let set = |name: &str| environment.get(name).filter(|value| !value.is_empty());
     let system = set("CONFIGURATION_DIRECTORY").map_or("/etc/kat", String::as_str);

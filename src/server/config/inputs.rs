@@ -1,4 +1,4 @@
-//! Everything a configuration is made from, as it was given.
+//! The unvalidated inputs of a configuration: file, flags, environment and stored values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,28 +9,28 @@ use serde_json::{Map, Value as Json};
 use super::diagnose::{Invalid, Kind, Place, Problem};
 use super::file::ConfigSource;
 
-/// What the configuration is for, which decides what it must contain.
+/// The reason for loading a configuration, which decides what the configuration must contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Purpose {
-    /// A cluster is made: cluster fields count, the name is required.
+    /// A cluster is created: cluster fields are accepted, and the cluster's name is required.
     #[default]
     Init,
     /// A node starts: cluster fields come from the store, or its last copy.
     Run,
     /// A node joins: cluster fields come from the cluster.
     Join,
-    /// The operator only looks: what is not there yet is noted, not refused.
+    /// A command only inspects the configuration, so it needs no file and no cluster.
     Look,
 }
 
-/// A field given on the command line.
+/// A configuration field that is set on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
-    /// The field, with dots.
+    /// The dotted path of the field.
     pub field: String,
-    /// Its value, as typed.
+    /// The value, as typed.
     pub value: String,
-    /// How it was given, such as `--data-dir`.
+    /// The flag that set the field, such as `--data-dir` or `--set`.
     pub flag: String,
 }
 
@@ -48,33 +48,33 @@ impl Override {
         }
     }
 
-    /// Makes an override of a flag that has a field of its own.
+    /// Creates the override of `field` that the command-line flag `flag` gives.
     pub fn of_flag(flag: &str, field: &str, value: &str) -> Self {
         Self { field: field.to_owned(), value: value.to_owned(), flag: flag.to_owned() }
     }
 }
 
-/// Where a value comes from that is not a default.
+/// The source of a configuration value that is not a default.
 #[derive(Clone, Debug)]
 pub(super) enum Origin {
-    /// It was given to `init` or `join`, and kept.
+    /// The value was given to `init` or `join`, and kept in `kat-state.json`.
     Remembered,
-    /// All agents share it.
+    /// The cluster's stored configuration, which all agents share.
     Store,
-    /// The file.
+    /// The configuration file, at the given position.
     File(Place),
-    /// This variable, with its value.
+    /// An environment variable: its name and value.
     Environment(&'static str, String),
-    /// This flag.
+    /// A command-line flag.
     Flag(Override),
 }
 
 impl Origin {
-    /// Adds to a problem where the value is that causes it.
+    /// Adds this origin to a problem, as the source of the invalid value.
     pub(super) fn blame(&self, problem: &mut Problem) {
         problem.given_by.push(match self {
             Origin::File(place) => return problem.labels.push((*place, String::new())),
-            // A wrong value there may be a key or a password.
+            // An invalid archive variable may hold a key or a password, so its value is not shown.
             Origin::Environment(variable, _) if variable.starts_with("KAT_ARCHIVE") => {
                 (*variable).to_owned()
             }
@@ -100,48 +100,50 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The cluster's fields as the store, or the last copy of it, has them.
+/// The cluster's name and configuration, read from the store or from the node's last copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// `/kat/config/cluster_name`.
+    /// The cluster's name, from the key `/kat/config/cluster_name`.
     pub name: String,
-    /// `/kat/config/cluster_config`.
+    /// The cluster's fields as JSON, from the key `/kat/config/cluster_config`.
     pub cluster_json: String,
 }
 
-/// The variables that say where the file is.
+/// The environment variables that determine the path of the configuration file.
 const FIND_THE_FILE: [&str; 4] =
     ["KAT_CONFIG", "CONFIGURATION_DIRECTORY", "XDG_CONFIG_HOME", "HOME"];
 
-/// Everything a configuration is made from.
+/// All inputs from which a configuration is loaded.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
-    /// What it is for.
+    /// The reason for loading the configuration.
     pub purpose: Purpose,
-    /// `--config`; without it `KAT_CONFIG` counts, then the usual places.
+    /// The flag `--config`. Without it, `KAT_CONFIG` is used, and then the default paths.
     pub config: Option<ConfigSource>,
-    /// `--node-name`; without it `KAT_NODE_NAME` counts.
+    /// The flag `--node-name`. Without it, `KAT_NODE_NAME` is used.
     pub node_name: Option<String>,
-    /// `--set`, `--data-dir`, `--advertise-address`, `--log-level`, `--log-format`.
+    /// The fields set by `--set`, `--data-dir`, `--advertise-address`, `--log-level` and
+    /// `--log-format`.
     pub flags: Vec<Override>,
-    /// The whole environment of the process; an empty variable is none.
+    /// The whole environment of the process. An empty variable counts as unset.
     pub environment: BTreeMap<String, String>,
-    /// `--port-offset`.
+    /// The flag `--port-offset`, which is added to every port of the node.
     pub port_offset: u16,
-    /// The cluster's fields, once there is a cluster.
+    /// The cluster's stored fields, or `None` if there is no cluster yet.
     pub stored: Option<Stored>,
-    /// [`remembered`](super::Config::remembered) of `init` or `join`, kept in `kat-state.json`.
+    /// The per-node fields given to `init` or `join`, kept in `kat-state.json`. See
+    /// [`remembered`](super::Config::remembered).
     pub remembered: Map<String, Json>,
     /// The node name kept in `kat-state.json`, which outlives a new host name.
     pub remembered_node_name: Option<String>,
-    /// The address of the last start, kept in `kat-state.json`. A node that joins for the first
-    /// time has the one from which it reaches the cluster.
+    /// The node's IP address at its previous start, kept in `kat-state.json`. For a node that joins
+    /// for the first time, the source address from which it reaches the cluster.
     pub last_address: Option<IpAddr>,
 }
 
 impl Inputs {
-    /// Returns what is needed to look at the file alone, without the flags, the variables and
-    /// the record of this node.
+    /// Returns the inputs that load only the configuration file, without this node's flags,
+    /// environment overrides and saved state.
     pub fn of_file(&self, file: Option<ConfigSource>) -> Inputs {
         let mut environment = self.environment.clone();
         environment.retain(|name, _| FIND_THE_FILE.contains(&name.as_str()));

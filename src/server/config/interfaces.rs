@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use rustix::net::netdevice::name_to_index;
 
-/// Addresses that are reserved for documentation. Only a default route leads there.
+/// Addresses that are reserved for documentation, so only a default route leads to them.
 const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -17,7 +17,7 @@ const ELSEWHERE: [IpAddr; 2] = [
 const IPV4_ROUTES: &str = "/proc/net/route";
 const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
 
-/// Any port: nothing is sent there.
+/// An arbitrary port for connecting UDP sockets. No packet is sent to it.
 const PORT: u16 = 9;
 
 /// Flags of an IPv6 address, from `linux/if_addr.h`.
@@ -26,24 +26,25 @@ const DUPLICATE: u32 = 0x08;
 const DEPRECATED: u32 = 0x20;
 const PERMANENT: u32 = 0x80;
 
-/// An IPv6 address of an interface.
+/// An IPv6 address that is assigned to a network interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Assigned {
     ip: Ipv6Addr,
     interface: u32,
     flags: u32,
-    /// Whether other machines can use it: its scope is global, and it is not on loopback.
+    /// Whether other machines can use the address: its scope is global, and it is not on loopback.
     is_global: bool,
 }
 
 impl Assigned {
-    /// Tells whether it is usable and not a privacy address, which the kernel replaces daily.
+    /// Returns whether the address is global, is no duplicate, and is not a privacy address, which
+    /// the kernel replaces daily.
     fn is_stable(&self) -> bool {
         self.is_global && self.flags & (TEMPORARY | DUPLICATE) == 0
     }
 }
 
-/// Tells whether this machine has an address.
+/// Returns whether an IP address is assigned to this machine.
 pub(super) fn is_here(ip: IpAddr) -> bool {
     // With `ip_nonlocal_bind`, as on machines with keepalived, any address can be bound.
     let binds_any = |family: &str| {
@@ -64,13 +65,13 @@ pub(super) fn is_here(ip: IpAddr) -> bool {
     }
 }
 
-/// Returns the source addresses of the default routes, that of IPv4 first.
+/// Returns the source addresses of the default routes, IPv4 first.
 pub(super) fn of_default_routes() -> impl Iterator<Item = IpAddr> {
     ELSEWHERE.into_iter().filter_map(|ip| source_toward(SocketAddr::new(ip, PORT)))
 }
 
-/// Returns the stable address from which this machine reaches another one, unless that is a
-/// loopback address, or one of IPv6 that is valid on one link only.
+/// Returns the stable source address from which this machine reaches `there`. Returns `None` if
+/// there is no route, or if the address is loopback or IPv6 link-local.
 pub(super) fn source_toward(there: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = match there {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -100,7 +101,7 @@ fn stable_among(ip: Ipv6Addr, all: &[Assigned]) -> Ipv6Addr {
     siblings.min_by_key(|it| (Reverse(common_prefix(it)), rank(it))).map_or(ip, |it| it.ip)
 }
 
-/// Orders the stable addresses of an interface: those that will last longest come first.
+/// Returns the sort key of a stable address. The addresses that will last longest sort first.
 fn rank(address: &Assigned) -> (bool, bool, Ipv6Addr) {
     (address.flags & DEPRECATED != 0, address.flags & PERMANENT == 0, address.ip)
 }
@@ -116,7 +117,7 @@ pub(super) fn all() -> Vec<(u32, IpAddr)> {
     all
 }
 
-/// Returns the source address of the route to each network.
+/// Returns the interface index and the source address of each IPv4 route.
 fn ipv4() -> Option<Vec<(u32, IpAddr)>> {
     let routes = fs::read_to_string(IPV4_ROUTES).ok()?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -125,19 +126,19 @@ fn ipv4() -> Option<Vec<(u32, IpAddr)>> {
         .collect();
     networks.sort_unstable();
     let source = |(interface, network): (u32, Ipv4Addr)| {
-        // A network's own address may be one for broadcasts.
+        // The network address itself may be a broadcast address.
         let host = Ipv4Addr::from(u32::from(network) | 1);
         Some((interface, source_toward((host, PORT).into())?))
     };
     Some(networks.into_iter().filter_map(source).collect())
 }
 
-/// Parses the interfaces and destinations of routes, without link-local ones.
+/// Parses `/proc/net/route` into interface names and destinations, without link-local routes.
 fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
     // The first line has the names of the columns.
     let rows = routes.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace();
-        // The bytes of the address are printed as if they were a number of this machine.
+        // The kernel prints the address's bytes as an integer in native byte order.
         let (interface, bytes) = (words.next()?, u32::from_str_radix(words.next()?, 16).ok()?);
         Some((interface, Ipv4Addr::from(bytes.to_ne_bytes())))
     });
@@ -148,7 +149,7 @@ fn ipv6() -> Vec<Assigned> {
     fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default().lines().filter_map(assigned).collect()
 }
 
-/// Parses a line of the kernel's table: address, interface, prefix length, scope, flags, name.
+/// Parses a line of `/proc/net/if_inet6`: address, interface, prefix length, scope, flags, name.
 fn assigned(line: &str) -> Option<Assigned> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
     let [ip, interface, _, scope, flags, name] = words[..] else { return None };

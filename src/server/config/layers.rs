@@ -1,7 +1,7 @@
-//! The configuration in the making: values, their origins, and what is wrong.
+//! `Layers`: a configuration that is being loaded, with the origins of its values and its errors.
 //!
-//! `load.rs` lays flags, environment and file over one another, `document.rs`
-//! and `check.rs` add what they find.
+//! `load.rs` merges flags, environment and file into it. `document.rs` and `check.rs` add the
+//! errors that they find.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,23 +11,23 @@ use super::inputs::{Inputs, Origin, Override, Purpose};
 use super::spec::{Values, defaults};
 use super::value::Value;
 
-/// The values so far, and all that is wrong with them.
+/// A configuration that is being loaded: the values merged so far, their origins, and the errors.
 pub(super) struct Layers<'a> {
     pub(super) inputs: &'a Inputs,
-    /// How the file is called.
+    /// The file's name, as shown in notes.
     pub(super) file: &'a str,
     pub(super) values: Values,
-    /// What file and flags say where the store decides.
+    /// The values that the file, flags or variables give for fields on which the store wins.
     pub(super) written: Values,
     pub(super) origins: BTreeMap<&'static str, Origin>,
-    /// Fields with a wrong value; one mistake is reported once.
+    /// The fields with an invalid value. Later checks skip them, so an error is reported once.
     pub(super) broken: BTreeSet<&'static str>,
     pub(super) problems: Vec<Problem>,
     pub(super) notes: Vec<String>,
 }
 
 impl<'a> Layers<'a> {
-    /// Begins with the defaults.
+    /// Creates the layers with the default value of every field.
     pub(super) fn new(inputs: &'a Inputs, file: &'a str) -> Self {
         Self {
             inputs,
@@ -41,12 +41,12 @@ impl<'a> Layers<'a> {
         }
     }
 
-    /// Tells whether the store has the field, and not this node.
+    /// Returns whether the field's value comes from the cluster's stored configuration.
     pub(super) fn is_stored(&self, field: &Field) -> bool {
         field.scope == Scope::Cluster && self.inputs.stored.is_some()
     }
 
-    /// Lays a value over the one before it, unless the store decides.
+    /// Validates a value, and overrides the field's previous value unless the field is stored.
     pub(super) fn lay(&mut self, field: &'static Field, value: &Value, origin: Origin) {
         match field.read(value) {
             Err(mut problem) => {
@@ -58,7 +58,7 @@ impl<'a> Layers<'a> {
                 self.broken.insert(field.path);
                 self.problems.push(problem);
             }
-            // A second `init` with the same flags goes on with its cluster.
+            // No error: a repeated `init` with the same flags continues with its cluster.
             Ok(json) if self.is_stored(field) => drop(self.written.insert(field.path, json)),
             Ok(json) => {
                 if self.values[field.path] != json {
@@ -70,8 +70,8 @@ impl<'a> Layers<'a> {
         }
     }
 
-    /// Notes that a flag replaces what the file says about this node: the next start may not have
-    /// the flag, and then the file counts.
+    /// Adds a note if a flag overrides a per-node field of the file: the next start may lack the
+    /// flag, and then the file's value applies again.
     fn note_brief(&mut self, field: &Field, origin: &Origin) {
         let is_start = self.inputs.purpose != Purpose::Look && field.scope == Scope::Node;
         if let (Some(Origin::File(place)), Origin::Flag(Override { flag, .. })) =
@@ -84,7 +84,7 @@ impl<'a> Layers<'a> {
         }
     }
 
-    /// Adds a note about a place in the file.
+    /// Adds a note, prefixed with its position in the file if it has one.
     pub(super) fn note(&mut self, place: Option<Place>, note: &str) {
         let file = self.file;
         self.notes.push(match place {
@@ -93,7 +93,7 @@ impl<'a> Layers<'a> {
         });
     }
 
-    /// Reports fields that contradict each other, the main one first.
+    /// Reports a conflict between `fields`, of which the first is the primary one.
     pub(super) fn conflict(&mut self, fields: &[&str], what: String, hint: &str, fix: &str) {
         if fields.iter().any(|field| self.broken.contains(field)) {
             return;

@@ -1,7 +1,7 @@
 //! Parses YAML as etcd does for its configuration file: with anchors, aliases, merge keys and
-//! tags. The last of equal keys counts, and only the first document.
+//! tags. The last of duplicate keys wins, and only the first document is read.
 //!
-//! The tree is built without recursion. Its depth and what aliases add to it are limited.
+//! The tree is built without recursion. Its depth and the expansion of aliases are limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,23 +11,23 @@ use super::diagnose::Place;
 use super::value::{Body, Entry, Meaning, Value};
 use super::yaml::{DEPTH_MAX, likely_cause, with_spaces_after_colons};
 
-/// How many bytes all aliases of a file may stand for.
+/// The maximum total size, in bytes, to which the aliases of a file may expand.
 const ALIASED_BYTES_MAX: usize = 4 << 20;
 
-/// What a value counts for that limit, beside its text.
+/// The bytes that each value counts against `ALIASED_BYTES_MAX`, in addition to its text.
 const VALUE_BYTES: usize = 64;
 
-/// How many places in a file may lack the indentation of YAML 1.2; each costs one more pass.
+/// The maximum number of indentation errors that are repaired in a file. Each costs a parser pass.
 const REPAIRS_MAX: usize = 64;
 
-/// The first document of a file.
+/// The first YAML document of a file.
 pub(crate) struct Document {
     pub(crate) root: Value,
-    /// Describes the parts of the file that are ignored.
+    /// Warnings about the parts of the file that are ignored.
     pub(crate) warnings: Vec<String>,
 }
 
-/// A list or a mapping that is not complete.
+/// A YAML list or mapping whose end the parser has not reached yet.
 struct Open {
     anchor: usize,
     is_map: bool,
@@ -44,7 +44,7 @@ struct Builder {
     warnings: Vec<String>,
 }
 
-/// Parses a text. An error begins with the number of its line.
+/// Parses YAML as etcd does. An error message begins with the line number.
 pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
     // YAML 1.1 has three more line breaks, which also end a comment.
     let text = with_spaces_after_colons(&text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"));
@@ -83,8 +83,8 @@ pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
     Ok(Document { root, warnings: builder.warnings })
 }
 
-/// Indents the lines that continue a quoted text or a list in brackets. Their indentation has no
-/// meaning: etcd needs none, but YAML 1.2 does.
+/// Indents the continuation lines of quoted scalars and flow collections. Their indentation has no
+/// meaning: etcd's parser needs none, but YAML 1.2 does.
 fn with_continuations_indented(mut text: String) -> String {
     for _ in 0..REPAIRS_MAX {
         let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else { break };
@@ -197,7 +197,7 @@ impl Builder {
     }
 }
 
-/// Makes a scalar, whose tag may say that it is text or that it is not.
+/// Creates a scalar. Its YAML tag, if any, decides whether the scalar is a string.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
     let is_text = match tag.filter(|tag| tag.is_yaml_core_schema()).map(|tag| tag.suffix.as_str()) {
         Some("binary") => return Err("the tag !!binary is not supported".to_owned()),
@@ -207,7 +207,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, St
     Ok(Value::scalar(text, is_text))
 }
 
-/// Returns the bytes that a value counts for, and how deep it nests.
+/// Returns the bytes that a value counts against `ALIASED_BYTES_MAX`, and its nesting depth.
 fn measure(value: &Value) -> (usize, usize) {
     let add = |(bytes, depth): (usize, usize), (key, child): (&str, &Value)| {
         let (more, below) = measure(child);

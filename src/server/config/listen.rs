@@ -1,4 +1,4 @@
-//! Where a node listens, and what it tells others.
+//! Derives the URLs on which a node listens, and the URLs that it advertises.
 //!
 //! Plaintext is only served on loopback. If other nodes reach this one at another address, the
 //! node also listens there, with TLS.
@@ -9,19 +9,19 @@ use super::load::Config;
 use super::spec::Spec;
 use kat_proto::endpoint::{Endpoint, Socket};
 
-/// The port of an `http` URL that names none.
+/// The default port of an `http` URL.
 const HTTP_PORT: u16 = 80;
 
-/// The value of `tls.clientTLS` with which loopback has TLS too.
+/// The value of `tls.clientTLS` that enables TLS on loopback too.
 pub(super) const ALWAYS: &str = "always";
 
 impl Spec {
-    /// Returns the URLs of the etcd API that were written down, each with its port.
+    /// Returns the URLs in `etcdClientURLs`, with `etcdClientPort` as the default port.
     pub(super) fn client_urls(&self) -> Vec<Endpoint> {
         self.etcd_client_urls.iter().map(|url| endpoint(url, self.etcd_client_port)).collect()
     }
 
-    /// Returns the URLs for peers that were written down, each with its port.
+    /// Returns the URLs in `etcdPeerURLs`, with `etcdPeerPort` as the default port.
     pub(super) fn peer_urls(&self) -> Vec<Endpoint> {
         self.etcd_peer_urls.iter().map(|url| endpoint(url, self.etcd_peer_port)).collect()
     }
@@ -34,7 +34,7 @@ impl Spec {
 }
 
 impl Config {
-    /// Returns where the etcd API listens, the URL for clients on this machine first.
+    /// Returns the listen URLs of the etcd API, the URL for clients on this machine first.
     pub fn client_urls(&self) -> Vec<Endpoint> {
         let mut urls = self.spec.client_urls();
         if urls.is_empty() {
@@ -47,7 +47,7 @@ impl Config {
         self.shifted(urls)
     }
 
-    /// Returns where clients reach the etcd API of this node, as the list of members says it.
+    /// Returns the client URLs that this node publishes in the member list.
     pub fn advertised_client_urls(&self) -> Vec<Endpoint> {
         let urls = self.client_urls();
         let is_reachable = |url: &&Endpoint| !url.is_local();
@@ -55,7 +55,7 @@ impl Config {
         self.named(if reachable.is_empty() { urls } else { reachable })
     }
 
-    /// Returns where this node listens for other members.
+    /// Returns the URLs on which this node listens for other members.
     pub fn peer_urls(&self) -> Vec<Endpoint> {
         let mut urls = self.spec.peer_urls();
         if urls.is_empty() {
@@ -66,37 +66,37 @@ impl Config {
         self.shifted(urls)
     }
 
-    /// Returns where other members connect.
+    /// Returns the peer URLs at which other members reach this node.
     pub fn advertised_peer_urls(&self) -> Vec<Endpoint> {
         self.named(self.peer_urls())
     }
 
-    /// Returns where new nodes join, as they write it.
+    /// Returns the advertised URL of the KAT API, through which new nodes join.
     pub fn api_url(&self) -> Endpoint {
         let url = secure(self.address.host.clone(), self.spec.api_port);
         self.shifted(vec![url]).remove(0)
     }
 
-    /// Returns where another node takes in new ones, beside its URL for members. The guess is wrong
-    /// if that node has a port of its own for them.
+    /// Guesses the KAT API URL of another node from its peer URL, assuming that both ports have the
+    /// same offset. The guess is wrong if that node has a different API port.
     pub fn api_url_beside(&self, peer_url: &str) -> Option<Endpoint> {
         let Socket::Tcp(host, port) = Endpoint::parse(peer_url).ok()?.socket else { return None };
         let offset = port.checked_sub(self.spec.etcd_peer_port)?;
         Some(secure(host, self.spec.api_port.checked_add(offset)?))
     }
 
-    /// Returns where this node listens for new nodes.
+    /// Returns the listen address of the KAT API, through which new nodes join.
     pub fn api_address(&self) -> SocketAddr {
         SocketAddr::new(self.address.ip, self.api_url().port().unwrap_or_default())
     }
 
-    /// Returns where metrics are served, or `None` for nowhere.
+    /// Returns the listen address of the metrics, or `None` if they are not served.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         let urls = self.shifted(self.spec.metrics_url().into_iter().collect());
         urls.first().and_then(Endpoint::socket_addr)
     }
 
-    /// Replaces the address at which this node listens by that which others are told.
+    /// Replaces this node's listen IP address in the URLs by its advertised host.
     fn named(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
         for url in &mut urls {
             if let Socket::Tcp(host, _) = &mut url.socket
@@ -108,7 +108,7 @@ impl Config {
         urls
     }
 
-    /// Adds the offset to the ports of URLs.
+    /// Adds `--port-offset` to the port of each URL.
     fn shifted(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
         for url in &mut urls {
             if let Socket::Tcp(_, port) = &mut url.socket {
@@ -134,7 +134,7 @@ fn loopback(port: u16, is_secure: bool, has_ipv6: bool) -> Vec<Endpoint> {
     hosts.iter().map(url).collect()
 }
 
-/// Tells whether this machine has an IPv6 loopback address.
+/// Returns whether this machine has an IPv6 loopback address.
 fn has_ipv6() -> bool {
     TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok()
 }

@@ -1,8 +1,8 @@
-//! From flags, environment, file and store to one valid configuration.
+//! Merges flags, environment, file and stored fields into one valid configuration.
 //!
-//! Each is a layer over the one before it, and every layer is checked, also
-//! where another one wins. Deliberately not here: finding and reading the file
-//! (`file.rs`), and what fields say together (`check.rs`).
+//! Each source is a layer that overrides the layers below it. Every layer is validated, even where
+//! another layer wins. `file.rs` finds and reads the file, and `check.rs` finds conflicts between
+//! fields.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,44 +21,43 @@ use super::value::Value;
 use super::{name, yaml};
 use kat_core::store::unquoted;
 
-/// A field on which the file and the store disagree.
+/// A field whose value in the configuration file differs from its value in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The field.
+    /// The dotted path of the field.
     pub field: &'static str,
-    /// Its value in the file, as JSON.
+    /// The field's value in the file, as JSON.
     pub file: String,
-    /// Its value in the store, as JSON.
+    /// The field's value in the store, as JSON.
     pub stored: String,
 }
 
-/// A valid configuration.
+/// The validated configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `metadata.name`; empty only where the cluster is still to tell it.
+    /// The cluster's name, `metadata.name`. Empty only if the node has yet to learn the name.
     pub name: String,
     /// The name of this node, a DNS label.
     pub node_name: String,
-    /// All other fields.
+    /// All fields other than the cluster's name.
     pub spec: Spec,
     /// The file that was read, `-` for standard input.
     pub source: Option<PathBuf>,
-    /// What is worth a line, but no refusal.
+    /// The warnings and notes for the operator, one line each. They are not errors.
     pub notes: Vec<String>,
-    /// Where the file says other than the store, which wins.
+    /// The fields on which the file differs from the store. The stored value wins.
     pub differences: Vec<Difference>,
-    /// Where other nodes reach this one.
+    /// The advertised host and the listen address of this node.
     pub address: Address,
-    /// What is added to every port of this node.
+    /// The offset that is added to every port of this node.
     pub port_offset: u16,
-    /// Where each value comes from that is not a default.
+    /// The origin of each value that is not a default, by field path.
     pub(super) origins: BTreeMap<&'static str, Origin>,
 }
 
-/// Reads, checks and combines everything that was given.
+/// Loads and validates the configuration from all inputs.
 ///
-/// The effects are these: the file is read, and `advertiseAddress` is resolved.
-/// Nothing is created.
+/// The only side effects are reading the file and resolving `advertiseAddress`. Nothing is created.
 pub fn load(inputs: &Inputs) -> Result<Config, Invalid> {
     let text = Text::find(inputs.config.as_ref(), &inputs.environment)?;
     let mut config = parse(inputs, text.as_ref())?;
@@ -67,8 +66,8 @@ pub fn load(inputs: &Inputs) -> Result<Config, Invalid> {
     config.address = address;
     if let Err(why) = found {
         let what = format!("advertiseAddress {field} does not resolve");
-        // Only a new node needs the name. One that starts must not depend on a name server, nor
-        // must the commands that find its data directory.
+        // Only a new node needs the name to resolve. A restart must not depend on a DNS server, nor
+        // must the commands that find the node's data directory.
         if matches!(inputs.purpose, Purpose::Run | Purpose::Look) {
             config.notes.push(format!("warning: {what}: {why}"));
             return Ok(config);
@@ -82,7 +81,7 @@ pub fn load(inputs: &Inputs) -> Result<Config, Invalid> {
     Ok(config)
 }
 
-/// Combines a file that was read with everything else, without any effect.
+/// Merges the text of the configuration file with the other inputs, without side effects.
 pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Invalid> {
     let (file, content) = text.map_or(("", ""), |text| (&text.name, &text.content));
     let mut layers = Layers::new(inputs, file);
@@ -121,7 +120,7 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Inva
 }
 
 impl Layers<'_> {
-    /// Lays what `init` or `join` was given; a value that became illegal is dropped.
+    /// Applies the per-node fields kept from `init` or `join`. Drops a value that is invalid now.
     fn remembered(&mut self) {
         for (path, json) in &self.inputs.remembered {
             let field = find(path).filter(|field| field.scope == Scope::Node);
@@ -140,8 +139,8 @@ impl Layers<'_> {
 
     fn environment(&mut self) {
         for field in FIELDS {
-            // The store wins over this variable too, but drop-in members obey it: a difference
-            // is reported.
+            // The store also wins over `KAT_PREFIX_QUOTAS`, but drop-in members obey that variable,
+            // so it is read in order to report a difference.
             let is_read = !self.is_stored(field) || field.variable == PREFIX_QUOTAS;
             if let Some((value, origin)) = self.variable(field).filter(|_| is_read) {
                 self.lay(field, &value, origin);
@@ -151,8 +150,8 @@ impl Layers<'_> {
         self.notes.extend(misspelt.iter().map(|text| format!("warning: {text}")));
     }
 
-    /// Returns the variable of a field, unless it is empty. Those of every member are read as the
-    /// drop-in reads them.
+    /// Returns the value of a field's environment variable, unless it is unset or empty. The
+    /// variables of `MemberSettings` are unquoted, as a drop-in member does.
     fn variable(&self, field: &Field) -> Option<(Value, Origin)> {
         let given = self.inputs.environment.get(field.variable)?;
         let text = match field.variable {
@@ -184,7 +183,8 @@ impl Layers<'_> {
         }
     }
 
-    /// Lays the store's fields over everything, and returns where the file differs.
+    /// Applies the stored fields over all other layers, and returns the fields where the file
+    /// differs.
     fn store(&mut self) -> Result<Vec<Difference>, Problem> {
         let Some(stored) = &self.inputs.stored else { return Ok(Vec::new()) };
         for path in read(&stored.cluster_json, &mut self.values)? {
@@ -201,8 +201,8 @@ impl Layers<'_> {
         Ok(written.map(difference).collect())
     }
 
-    /// Lays a variable over the store's field: a damaged node cannot change the store, and the
-    /// files of the archive may differ between machines.
+    /// Lets an environment variable override a stored field on this node: a damaged node cannot
+    /// change the store, and the archive's file paths may differ between machines.
     fn own_variable(&mut self, path: &str) {
         let field = find(path).expect("it is in the table");
         let Some((value, origin)) = self.variable(field).filter(|_| self.is_stored(field)) else {
@@ -259,22 +259,22 @@ fn unknown(path: &str) -> Problem {
 }
 
 impl Config {
-    /// Tells whether the operator set a field.
+    /// Returns whether a field's value was set or stored, instead of being the default.
     pub fn is_set(&self, field: &str) -> bool {
         self.origins.contains_key(field)
     }
 
-    /// Returns whether an existing node has contributed values.
+    /// Returns whether the configuration includes the stored fields of an existing node.
     #[doc(hidden)]
     pub fn is_of_node(&self) -> bool {
         matches!(self.origins.get("metadata.name"), Some(Origin::Store))
     }
 
-    /// Returns the node's fields that the operator set, for `kat-state.json`.
+    /// Returns the per-node fields that the operator set, which are kept in `kat-state.json`.
     pub fn remembered(&self) -> Map<String, Json> {
         let given =
             FIELDS.iter().filter(|field| field.scope == Scope::Node && self.is_set(field.path));
-        // A join happens once.
+        // A node joins only once, so the `join` fields are not kept.
         let given = given.filter(|field| !field.path.starts_with("join."));
         given.map(|field| (field.path.to_owned(), self.spec.values[field.path].clone())).collect()
     }

@@ -18,36 +18,38 @@ pub(crate) const STATEFULSET: &str = "KAT_STATEFULSET";
 pub(crate) const RESTORE: &str = "KAT_RESTORE";
 pub(crate) const ROOT_PASSWORD_FILE: &str = "KAT_ROOT_PASSWORD_FILE";
 
-/// The program and the least budgets need most of this.
+/// The lowest accepted memory limit. The program and the minimum budgets need most of it.
 const MEMORY_BYTES_MIN: u64 = 64_000_000;
 
-/// The settings of a member. The default is that of drop-in and embedded members.
+/// The settings of a member that etcd does not have. The defaults are those of drop-in and embedded
+/// members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberSettings {
-    /// The damage that the member repairs by itself.
+    /// The kinds of damage that the member repairs automatically.
     pub repair: Repair,
-    /// The quotas of prefixes.
+    /// The size quotas of key prefixes.
     pub prefix_quotas: PrefixQuotas,
     /// The memory that the process may use.
     pub memory_limit: MemoryLimit,
-    /// The archive, if there is one.
+    /// The settings of the archive (continuous backup), or `None` if the archive is off.
     pub archive: Option<ArchiveSettings>,
 }
 
 /// The memory that a process may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemoryLimit {
-    /// The limit of its cgroup, if there is one.
+    /// The limit of the process's cgroup, if there is one.
     #[default]
     Auto,
-    /// No limit, whatever the cgroup has.
+    /// No limit, even if the cgroup has one.
     Off,
-    /// So many bytes, or the limit of its cgroup if that is lower.
+    /// A limit in bytes. The limit of the process's cgroup applies if it is lower.
     Bytes(u64),
 }
 
 impl MemberSettings {
-    /// The variables of the drop-in. It reads the last three itself.
+    /// The `KAT_*` environment variables of a drop-in member. The last three are read by the module
+    /// `dropin`, not by `from_variables`.
     pub const VARIABLES: [&str; 10] = [
         REPAIR,
         PREFIX_QUOTAS,
@@ -61,7 +63,7 @@ impl MemberSettings {
         ROOT_PASSWORD_FILE,
     ];
 
-    /// Reads the variables. An empty one has its default.
+    /// Reads the settings from environment variables. An empty variable gives the default.
     ///
     /// # Errors
     /// A value is invalid; the text names its variable.
@@ -76,8 +78,8 @@ impl MemberSettings {
         })
     }
 
-    /// Returns a warning for each variable whose name is nearly one of these. Other names are no
-    /// mistake: Kubernetes sets `KAT_PORT` and more for a service named kat.
+    /// Returns a warning for each variable whose name is close to one in `VARIABLES`. Other names
+    /// get no warning: Kubernetes sets `KAT_PORT` and more for a service named kat.
     pub(crate) fn misspelt(variables: &BTreeMap<String, String>) -> Vec<String> {
         let warning = |name: &String| {
             let upper = name.to_ascii_uppercase();
@@ -108,10 +110,10 @@ fn variable<T: Default + FromStr<Err = String>>(
 }
 
 impl MemoryLimit {
-    /// A limit of so many bytes; 0 is the default.
+    /// Creates a limit from a number of bytes; 0 gives `Auto`.
     ///
     /// # Errors
-    /// No member runs in so little memory.
+    /// The limit is too low for a member to run.
     pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
         match bytes {
             0 => Ok(MemoryLimit::Auto),

@@ -1,15 +1,16 @@
-//! The name of a node: given, kept, or made from the host's.
+//! Chooses a node's name: from a flag or variable, from the saved state, or from the host name.
 //!
-//! Deliberately not here: whether another node has it.
+//! This module does not check whether another node has the same name.
 
 use super::diagnose::{Kind, Problem};
 use super::inputs::Inputs;
 use super::shape::is_label;
 
-/// The name of a node whose host has none.
+/// The node name that is used if the host name is unusable.
 const FALLBACK: &str = "kat-node";
 
-/// Returns the name.
+/// Returns the node's name: `--node-name`, else `KAT_NODE_NAME`, else the saved name, else a name
+/// derived from the host name.
 pub(super) fn choose(inputs: &Inputs) -> Result<String, Problem> {
     let variable = inputs.environment.get("KAT_NODE_NAME").filter(|name| !name.is_empty());
     let (name, shown) = match (&inputs.node_name, variable) {

@@ -1,7 +1,7 @@
 //! The effective configuration as text, and the JSON Schema of the file.
 //!
-//! A printed configuration can be read again. Paths and listen addresses that
-//! the agent chose are comments in it, because a written one would count as set.
+//! A printed configuration can be read again. Paths and listen addresses that the agent chose are
+//! printed as comments, because they would otherwise count as set by the operator.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +14,14 @@ use super::spec::nested;
 use super::value::{Meaning, Value};
 use kat_proto::endpoint::Endpoint;
 
-/// The complete example, which starts for any user.
+/// A complete example of a configuration file, with which any user can start a node.
 pub const EXAMPLE: &str = include_str!("example.kat");
 
-/// Where the origins stand, if the values leave room.
+/// The column at which `--show-origin` prints each origin, unless the value is too long.
 const ORIGIN_COLUMN: usize = 44;
 
 impl Config {
-    /// Returns the listen addresses that the agent chose.
+    /// Returns the listen URLs that the agent derived for unset fields, by field path.
     pub fn derived_urls(&self) -> Map<String, Json> {
         let shown = |urls: &[Endpoint]| urls.iter().map(|url| json!(url.to_string())).collect();
         let mut derived = Map::new();
@@ -34,12 +34,12 @@ impl Config {
         derived
     }
 
-    /// Names the source of a value.
+    /// Returns the origin of a field's value, as `--show-origin` prints it.
     pub(super) fn origin(&self, field: &str) -> String {
         self.origins.get(field).map_or("default".to_owned(), ToString::to_string)
     }
 
-    /// Prints the effective values as JSON; `derived` are those of unset fields.
+    /// Returns the effective values as JSON. `derived` has the values chosen for unset fields.
     pub fn json(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
         let mut root = json!({
             "apiVersion": API_VERSION,
@@ -58,7 +58,8 @@ impl Config {
         format!("{root:#}\n")
     }
 
-    /// Prints the effective values as a file that can be read again; `derived` are comments.
+    /// Returns the effective values as a YAML file that can be read again. The values in `derived`,
+    /// which were chosen for unset fields, are printed as comments.
     pub fn yaml(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
         let node = &self.node_name;
         let mut text = format!("# node: {node}\napiVersion: {API_VERSION}\nkind: {KIND}\n");
@@ -92,16 +93,16 @@ fn flow(value: &Json) -> String {
     }
 }
 
-/// Tells whether text needs no quotes, because it can mean nothing else.
+/// Returns whether a string needs no quotes, because YAML cannot read it as another type.
 fn is_plain(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c))
         && matches!(Value::scalar(text, false).meaning(), Meaning::Text(_))
 }
 
-/// Returns the JSON Schema of the file, for editors.
+/// Returns the JSON Schema of the configuration file, for editors.
 ///
-/// It knows single values only; `config validate` knows all the rules.
+/// The schema checks each value alone; `config validate` also checks the rules between fields.
 pub fn schema() -> Json {
     let object = |properties: &Json, required: &[&str]| {
         json!({

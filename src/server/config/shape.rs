@@ -1,4 +1,4 @@
-//! The shapes of values: what each accepts, in words and as a schema.
+//! `Shape`: the value types of configuration fields, with their validation and JSON Schema.
 //!
 //! One value at a time; contradictions between fields are found by `check.rs`.
 
@@ -14,7 +14,7 @@ use kat_archive::Settings;
 use kat_core::store::PrefixQuotas;
 use kat_proto::endpoint::{BadUrl, Endpoint};
 
-/// The form of a value.
+/// The type and the constraints of a configuration field's value.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     /// A DNS label.
@@ -23,38 +23,38 @@ pub(super) enum Shape {
     Domain,
     /// A block of IPv4 addresses.
     Cidr,
-    /// An integer in these bounds.
+    /// An integer between an inclusive minimum and maximum.
     Whole(i64, i64),
-    /// 0, or an integer that is at least this.
+    /// 0, or an integer that is at least the given minimum.
     ZeroOr(i64),
-    /// One of these words.
+    /// One of the listed words.
     Words(&'static [&'static str]),
     /// URLs to listen on.
     Urls,
-    /// A URL to listen on, or nothing.
+    /// A URL to listen on, or the empty string.
     MaybeUrl,
     /// The URL of another node, whose scheme and port may be left out.
     Server,
-    /// DNS names or addresses.
+    /// A list of DNS names or IP addresses.
     Names,
-    /// An address, a name or `auto`.
+    /// An IP address, a DNS name or `auto`.
     Advertise,
     /// An absolute path.
     Path,
     /// A log level, or a list of them.
     Level,
-    /// Quotas of prefixes.
+    /// A list of size quotas for key prefixes.
     Quotas,
     /// A memory limit.
     Memory,
-    /// The place of an archive, or nothing.
+    /// The URL or directory of an archive, or the empty string.
     Archive,
-    /// A file, this word, or nothing.
+    /// A file path, the given keyword, or the empty string.
     FileOr(&'static str),
 }
 
 impl Shape {
-    /// Names what is accepted, with its article.
+    /// Describes the accepted values for error messages, such as "an absolute path".
     pub(super) fn noun(self) -> String {
         let noun = match self {
             Shape::Label => "a DNS label: 1-63 of a-z, 0-9 and -",
@@ -102,7 +102,8 @@ impl Shape {
         }
     }
 
-    /// Makes a value of text that was typed where there are no quotes.
+    /// Converts the text of a flag, variable or default to a value of the type that the shape
+    /// expects.
     pub(super) fn typed(self, text: &str) -> Value {
         match self {
             Shape::Whole(..) | Shape::ZeroOr(_) => Value::scalar(text, false),
@@ -117,7 +118,7 @@ impl Shape {
         }
     }
 
-    /// Checks text, or an item of a list; the error is a hint.
+    /// Validates a string value, or one item of a list. The error is a hint for the operator.
     pub(super) fn text(self, text: &str) -> Result<Json, String> {
         let ip = text.parse::<IpAddr>().ok();
         let is_known = ip.is_some() || is_name(text);
@@ -142,7 +143,7 @@ impl Shape {
             Shape::Path if !text.starts_with('/') => "it does not begin with /",
             Shape::Path if text.contains('\0') => "it contains a NUL character",
             Shape::Path if text.split('/').any(|part| part == "..") => "write it without ..",
-            // Through its parts, so that /a//b/ and /a/b are the same.
+            // Normalize the path, so that `/a//b/` and `/a/b` are equal.
             Shape::Path => {
                 let path: PathBuf = PathBuf::from(text).components().collect();
                 return Ok(json!(path.to_string_lossy()));
@@ -158,7 +159,7 @@ impl Shape {
     }
 }
 
-/// Tells whether a text is a DNS label.
+/// Returns whether a text is a DNS label.
 pub(super) fn is_label(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&text.len())
@@ -167,7 +168,7 @@ pub(super) fn is_label(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-/// Tells whether a text is a DNS name, in whatever case.
+/// Returns whether a text is a DNS name, in upper or lower case.
 fn is_name(text: &str) -> bool {
     let lower = text.to_ascii_lowercase();
     let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
@@ -176,13 +177,13 @@ fn is_name(text: &str) -> bool {
         && !lower.rsplit('.').next().is_some_and(is_numeric)
 }
 
-/// Tells whether a text is a block of IPv4 addresses.
+/// Returns whether a text is an IPv4 CIDR block with a prefix length of 8 to 24.
 fn is_cidr(text: &str) -> bool {
     let (address, prefix) = text.split_once('/').unwrap_or((text, ""));
     address.parse::<Ipv4Addr>().is_ok() && (8..=24).any(|length| length.to_string() == prefix)
 }
 
-/// Tells whether a text names a server that is reached over TCP and TLS.
+/// Returns whether a text is an `https` URL with a host. The scheme and port may be left out.
 fn is_server(text: &str) -> bool {
     let text = text.trim_end_matches('/');
     let url = if text.contains("://") { text } else { &format!("https://{text}") };

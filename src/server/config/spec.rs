@@ -1,4 +1,4 @@
-//! What the agent reads of a valid configuration, and its stored form.
+//! `Spec`: the typed fields of a valid configuration, and their stored JSON form.
 //!
 //! The cluster's fields are stored as JSON under `/kat/config/cluster_config`,
 //! written by one version and read by another: an unknown field is ignored, and
@@ -17,127 +17,127 @@ use super::member::MemberSettings;
 use super::value::Value;
 use kat_core::store::PrefixQuotas;
 
-/// A value for every field of the table, null where none is set.
+/// The value of every configuration field by path, null where none is set.
 pub(super) type Values = BTreeMap<&'static str, Json>;
 
-/// The fields of `spec` that the agent reads.
+/// The typed fields of `spec` in `cluster.kat` that the agent reads.
 ///
-/// A path is `None` unless the operator set it: a node chooses the others.
+/// A directory is `None` unless the operator set it; the node then chooses the directory.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Spec {
-    /// The port where other nodes join.
+    /// The port of the KAT API, through which other nodes join.
     pub api_port: u16,
     /// The port of the etcd API.
     pub etcd_client_port: u16,
-    /// The port between members.
+    /// The port for peer traffic between members.
     pub etcd_peer_port: u16,
-    /// `always` for TLS on loopback too.
+    /// The TLS mode of the etcd API: `auto`, or `always` for TLS on loopback too.
     #[serde(rename = "tls.clientTLS")]
     pub client_tls: String,
-    /// For how many days certificates are valid.
+    /// The lifetime of leaf certificates, in days.
     #[serde(rename = "tls.certLifetimeDays")]
     pub cert_lifetime_days: u32,
-    /// Further names in the certificate of this node.
+    /// Additional subject alternative names in this node's certificate.
     #[serde(rename = "tls.extraSANs")]
     pub extra_sans: Vec<String>,
-    /// Where the etcd API listens, if written down; see `Config::client_urls`.
+    /// The listen URLs of the etcd API, or empty if derived; see `Config::client_urls`.
     #[serde(rename = "etcdClientURLs")]
     pub etcd_client_urls: Vec<String>,
-    /// Where peers connect, if written down; see `Config::peer_urls`.
+    /// The listen URLs for peers, or empty if derived; see `Config::peer_urls`.
     #[serde(rename = "etcdPeerURLs")]
     pub etcd_peer_urls: Vec<String>,
-    /// Where other nodes reach this one: an address, a name or `auto`.
+    /// The address advertised to other nodes: an IP address, a DNS name or `auto`.
     pub advertise_address: String,
-    /// The store.
+    /// The data directory, which holds the store.
     pub data_dir: Option<PathBuf>,
-    /// The volumes.
+    /// The base directory of volumes.
     pub volume_base_path: Option<PathBuf>,
-    /// The backups.
+    /// The directory of backups.
     pub backup_path: Option<PathBuf>,
-    /// How often each voter saves its store; 0 is never.
+    /// The minutes between the backups of each voter; 0 turns scheduled backups off.
     pub backup_interval_minutes: u32,
-    /// The newest backups that stay.
+    /// The number of most recent backups that are kept.
     #[serde(rename = "backupRetention.keep")]
     pub backups_kept: u32,
-    /// Days of which the last backup stays.
+    /// The number of days for which the day's last backup is kept.
     #[serde(rename = "backupRetention.daily")]
     pub backups_kept_daily: u32,
-    /// Weeks of which the last backup stays.
+    /// The number of weeks for which the week's last backup is kept.
     #[serde(rename = "backupRetention.weekly")]
     pub backups_kept_weekly: u32,
-    /// How long the KAT Leader's lease lasts.
+    /// The TTL of the KAT Leader's lease, in seconds.
     #[serde(rename = "leaderLeaseTTLSeconds")]
     pub leader_lease_ttl_seconds: u32,
-    /// The pace of raft.
+    /// The preset for raft's heartbeat interval and election timeout.
     pub store_profile: StoreProfile,
-    /// How large the store may grow, in MiB; 0 is a share of its file system.
+    /// The store's size quota, in MiB; 0 means a share of the store's file system.
     #[serde(rename = "storeQuotaMiB")]
     pub store_quota_mib: u64,
-    /// How much history automatic compaction keeps; 0 is all of it.
+    /// The hours of history that automatic compaction keeps; 0 turns automatic compaction off.
     pub store_compaction_hours: u32,
-    /// The operations in one list of a txn.
+    /// The maximum number of operations in one list of a txn, as etcd's `--max-txn-ops`.
     #[doc(hidden)]
     pub max_txn_ops: usize,
-    /// The size of a write.
+    /// The maximum size of a write request in bytes, as etcd's `--max-request-bytes`.
     #[doc(hidden)]
     pub max_request_bytes: usize,
-    /// Keys and certificates.
+    /// The directory of keys and certificates.
     #[serde(rename = "tls.pkiDir")]
     pub pki_dir: Option<PathBuf>,
-    /// What is logged: a level, or a list such as `info,store=debug`.
+    /// The log filter: a level, or a list such as `info,store=debug`.
     #[serde(rename = "logging.level")]
     pub log_level: String,
-    /// The form of a log line.
+    /// The format of log lines.
     #[serde(rename = "logging.format")]
     pub log_format: LogFormat,
-    /// Where metrics are served; empty is nowhere.
+    /// The listen URL of the metrics, or empty if they are not served.
     #[serde(rename = "telemetry.metricsListen")]
     pub metrics_listen: String,
-    /// `extensive` for histograms of calls.
+    /// The detail of the metrics: `basic`, or `extensive` for histograms of gRPC calls.
     #[serde(rename = "telemetry.metrics")]
     pub metrics: String,
-    /// A node of the cluster that `run` joins on a machine without a node.
+    /// The URL through which `run` joins a cluster if this machine has no node yet.
     #[serde(rename = "join.url")]
     #[doc(hidden)]
     pub join_url: Option<String>,
-    /// The file with the token for that.
+    /// The file with the join token for `join_url`.
     #[serde(rename = "join.tokenFile")]
     #[doc(hidden)]
     pub join_token_file: Option<PathBuf>,
-    /// All fields, also those that only the stored form has.
+    /// The JSON values of all fields, including the fields that the agent only stores.
     #[serde(skip)]
     pub(super) values: Values,
 }
 
-/// The pace of raft, by how fast disk and network are.
+/// A preset for raft's heartbeat interval and election timeout, for slower disks and networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreProfile {
     /// Heartbeats every 100 ms, elections after 1000 ms.
     Default,
-    /// 250 ms and 2500 ms.
+    /// Heartbeats every 250 ms, elections after 2500 ms.
     SlowDisk,
-    /// 500 ms and 5000 ms.
+    /// Heartbeats every 500 ms, elections after 5000 ms.
     Wan,
 }
 
-/// The form of a log line.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Decided by where the log goes.
+    /// The format is chosen by the destination of the log.
     Auto,
-    /// For a terminal.
+    /// Human-readable lines, for a terminal.
     Human,
-    /// A JSON object a line.
+    /// One JSON object per line.
     Json,
     /// Native journald fields.
     Journald,
 }
 
 impl StoreProfile {
-    /// Returns the raft heartbeat in milliseconds.
+    /// Returns the raft heartbeat interval in milliseconds.
     pub fn heartbeat_millis(self) -> u32 {
         match self {
             StoreProfile::Default => 100,
@@ -153,7 +153,7 @@ impl StoreProfile {
 }
 
 impl Spec {
-    /// Gives checked values their types.
+    /// Converts validated JSON values to typed fields.
     pub(super) fn new(values: Values) -> Self {
         let set = values.iter().filter(|(_, value)| !value.is_null());
         let fields = set.map(|(path, value)| ((*path).to_owned(), value.clone())).collect();
@@ -163,8 +163,8 @@ impl Spec {
 
     /// Returns the cluster's fields as compact JSON with sorted keys.
     ///
-    /// Defaults are filled in, except for paths and newer fields. The cluster's name and the
-    /// fields of one node are not in it.
+    /// Defaults are filled in, except for paths and the fields in `SPARSE`. The cluster's name and
+    /// the per-node fields are left out.
     pub fn cluster_json(&self) -> String {
         let is_left_out = |field: &Field| {
             SPARSE.contains(&field.path) && self.values[field.path] == field.default()
@@ -185,7 +185,7 @@ impl Spec {
         }
     }
 
-    /// Returns the settings of the archive.
+    /// Returns the settings of the archive, or `None` if the archive is off.
     pub(super) fn archive(&self) -> Result<Option<kat_archive::Settings>, String> {
         let text = |field: &str| {
             self.values[field]
@@ -195,7 +195,7 @@ impl Spec {
         kat_archive::Settings::of_member(ARCHIVE.map(text).each_ref().map(String::as_str))
     }
 
-    /// Reads the cluster's fields back; the node's have their defaults.
+    /// Parses the output of `cluster_json`. The per-node fields get their defaults.
     pub fn from_cluster_json(json: &str) -> Result<Self, Invalid> {
         let mut values = defaults();
         read(json, &mut values)?;
@@ -212,7 +212,7 @@ fn is_shared(field: &Field) -> bool {
     field.scope == Scope::Cluster && field.path != "metadata.name"
 }
 
-/// Returns the chosen fields that are set, as objects inside objects.
+/// Returns the non-null fields that `is_chosen` accepts, as nested JSON objects.
 pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Json {
     let mut root = Json::Object(Map::new());
     for field in FIELDS.iter().filter(|field| is_chosen(field) && !values[field.path].is_null()) {
@@ -225,7 +225,7 @@ pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Jso
     root
 }
 
-/// Lays stored fields over their defaults and returns which they were.
+/// Parses the stored JSON into `values`, and returns the paths of the fields that it had.
 pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>, Problem> {
     let broken = |why: String| {
         let what = "the cluster's stored configuration cannot be read";

@@ -3,9 +3,9 @@
 //! A node moves in three cases:
 //!
 //! 1. Its address is gone, and there is a successor. An address of an unrelated interface, such as
-//!    the bridge of a container runtime, is none: the link may be down for a moment only.
-//! 2. The address that it has lost is back. Clients still know that one.
-//! 3. With `auto`, the other nodes say that they cannot connect to it, and it reaches them from
+//!    the bridge of a container runtime, is no successor: the link may be down only for a moment.
+//! 2. The address that it has lost is back. Clients still know that address.
+//! 3. With `auto`, the other nodes report that they cannot connect to it, and it reaches them from
 //!    another address.
 //!
 //! An address that the operator has set is advertised for as long as it is set.
@@ -17,10 +17,11 @@ use super::address::{AUTO, Address};
 use super::interfaces::{self, is_here};
 use kat_proto::endpoint::Endpoint;
 
-/// Checks in a row that must miss the address. A DHCP client may remove it and add it again.
+/// The number of consecutive checks that must miss the node's address before the node moves. A DHCP
+/// client may remove the address and add it again.
 const MISSES_MIN: u32 = 2;
 
-/// The history of the address of a running node.
+/// Tracks the IP address of a running node, and decides when the node moves to another address.
 #[derive(Clone, Debug)]
 pub struct Tracker {
     is_auto: bool,
@@ -34,8 +35,8 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Begins with the address of this start, and that of the previous one. Call it before the
-    /// store is opened: the network can change meanwhile.
+    /// Creates a tracker from the address of this start, and `last`, the address of the previous
+    /// start. Call it before the store is opened, because the network can change meanwhile.
     pub fn new(config: &Config, last: Option<IpAddr>) -> Tracker {
         let (field, now) = (&config.spec.advertise_address, config.address.ip);
         let (is_auto, fixed) = (field == AUTO, field.parse().ok());
@@ -49,8 +50,9 @@ impl Tracker {
         tracker
     }
 
-    /// Returns the address to which the node should move now, if any. `others` are the URLs of
-    /// the other members. This blocks if one of them has a DNS name.
+    /// Returns the address to which the node should move now, if any. `others` are the URLs of the
+    /// other members, and `is_unreached` says that they cannot connect to this node. Blocks if one
+    /// of the URLs has a DNS name.
     pub fn check(
         &mut self,
         now: &Address,
@@ -87,14 +89,14 @@ impl Tracker {
         }
     }
 
-    /// Chooses among the addresses of the same interface, of the route to the other members, and
-    /// of the default route, in this order.
+    /// Chooses a replacement for a lost address: an address of the same interface, else the source
+    /// address toward the other members, else the source address of the default route.
     fn successor(&self, old: IpAddr, toward_others: impl Fn() -> Option<IpAddr>) -> Option<IpAddr> {
         let is_alike = |ip: &IpAddr| ip.is_ipv4() == old.is_ipv4();
         let all: Vec<_> = interfaces::all().into_iter().filter(|(_, ip)| is_alike(ip)).collect();
         let interface = self.seen.and_then(|(_, interface)| interface);
         let same = all.iter().find(|(other, _)| Some(*other) == interface).map(|(_, ip)| *ip);
-        // A node that has started without a network chooses as a start does.
+        // A node that started without a network takes the first address, as at startup.
         let first = all.first().filter(|_| self.seen.is_none()).map(|(_, ip)| *ip);
         let default = || interfaces::of_default_routes().find(is_alike);
         same.or_else(toward_others).or_else(default).or(first)

@@ -1,31 +1,31 @@
-//! Values that know their place, and what plain YAML text means.
+//! YAML values with their source positions, and the types of unquoted scalars.
 //!
-//! The words of YAML 1.2's core schema: `yes` is a string. Numbers are decimal.
-//! Deliberately not here: what a field accepts, which is in `shape.rs`.
+//! Types follow the core schema of YAML 1.2, so `yes` is a string. Numbers are decimal. `shape.rs`
+//! decides what a field accepts.
 
 use serde_json::Value as Json;
 
 use super::diagnose::Place;
 
-/// A value, and where it stands.
+/// A YAML value and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Value {
     pub(super) place: Place,
     pub(super) body: Body,
 }
 
-/// What a value consists of.
+/// The content of a YAML value.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Body {
-    /// Text, which means itself if it was quoted.
+    /// A scalar. A quoted scalar is always a string.
     Scalar { text: String, quoted: bool },
-    /// Values in a row.
+    /// A YAML sequence.
     List(Vec<Value>),
-    /// Values by name, in the order of the file; names may repeat.
+    /// A YAML mapping, in the order of the file; keys may repeat.
     Map(Vec<Entry>),
 }
 
-/// A name and its value.
+/// An entry of a YAML mapping: the key, the key's position, and the value.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) key: String,
@@ -33,12 +33,12 @@ pub(crate) struct Entry {
     pub(crate) value: Value,
 }
 
-/// What a value is, by the core schema.
+/// A YAML value with the type that the YAML 1.2 core schema gives it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Meaning<'a> {
     Nothing,
     Bool,
-    /// A whole number; those too large for the type are its largest.
+    /// An integer. One that does not fit becomes `i128::MAX`.
     Whole(i128),
     Number,
     Text(&'a str),
@@ -47,12 +47,12 @@ pub(crate) enum Meaning<'a> {
 }
 
 impl Value {
-    /// Makes a value that stands nowhere.
+    /// Creates a scalar without a position in a file.
     pub(super) fn scalar(text: &str, quoted: bool) -> Self {
         Self::from(Body::Scalar { text: text.to_owned(), quoted })
     }
 
-    /// Makes a value of JSON, whose strings count as quoted.
+    /// Converts JSON to a value. JSON strings count as quoted.
     pub(crate) fn of_json(json: &Json) -> Self {
         Self::from(match json {
             Json::Null => return Self::scalar("", false),
@@ -70,7 +70,7 @@ impl Value {
         })
     }
 
-    /// Tells what the value is.
+    /// Returns the value with its type resolved by the core schema.
     pub(crate) fn meaning(&self) -> Meaning<'_> {
         match &self.body {
             Body::Scalar { text, quoted: true } => Meaning::Text(text),
@@ -80,12 +80,12 @@ impl Value {
         }
     }
 
-    /// Tells whether the value is text without quotes.
+    /// Returns whether the value is an unquoted scalar.
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self.body, Body::Scalar { quoted: false, .. })
     }
 
-    /// The text of a scalar as it stands.
+    /// Returns the text of a scalar as written, or the empty string for a list or a mapping.
     pub(crate) fn plain_text(&self) -> &str {
         match &self.body {
             Body::Scalar { text, .. } => text,
@@ -93,7 +93,8 @@ impl Value {
         }
     }
 
-    /// Names the kind, telling a quoted number from other strings.
+    /// Names the value's type for error messages. A quoted number is distinguished from other
+    /// strings.
     pub(super) fn noun(&self) -> &'static str {
         match self.meaning() {
             Meaning::Nothing => "empty",

@@ -1,20 +1,20 @@
-//! From text to a tree of values: YAML 1.2 without what makes it surprising.
+//! Parses a strict subset of YAML 1.2 into a tree of values with source positions.
 //!
 //! Anchors, aliases, merge keys, tags and further documents are refused, but not a closing `---`.
-//! The tree is built without recursion and only so deep, whatever the text.
+//! The tree is built without recursion, and its depth is limited.
 
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
 
 use super::diagnose::{Kind, Place, Problem};
 use super::value::{Body, Entry, Value};
 
-/// How deep values may nest; the format itself needs four.
+/// The maximum nesting depth of YAML values. `cluster.kat` needs only four levels.
 pub(super) const DEPTH_MAX: usize = 16;
 
-/// A list or mapping that is not complete, and the key whose value comes next.
+/// A list or mapping that is still being parsed, and the key whose value comes next.
 type Open = (Value, Option<(String, Place)>);
 
-/// Reads the one document of a text.
+/// Parses a text that has exactly one YAML document.
 pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     let text = &with_spaces_after_colons(text);
     let lines: Vec<&str> = text.split('\n').collect();
@@ -78,7 +78,8 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     document.ok_or_else(empty)
 }
 
-/// Looks for what copying from a web page or a chat leaves in a file, and the parser cannot name.
+/// Returns the likely cause of a syntax error that the parser cannot name: a code fence, tab or
+/// no-break space left by copying from a web page or a chat.
 pub(super) fn likely_cause(text: &str) -> Option<String> {
     text.lines().zip(1..).find_map(|(line, number)| {
         let content = line.trim_start();
@@ -120,7 +121,7 @@ pub(super) fn with_spaces_after_colons(text: &str) -> String {
     lines.iter().map(String::from_iter).collect::<Vec<_>>().join("\n")
 }
 
-/// Adds a complete value to the list or mapping that it stands in.
+/// Adds a complete value to the innermost open list or mapping, or makes it the document.
 fn add(
     open: &mut [Open],
     document: &mut Option<Value>,
@@ -133,7 +134,7 @@ fn add(
     };
     match (&mut parent.body, key.take(), value.body) {
         (Body::Map(map), Some((name, place)), body) => {
-            // An absent value has no place: its key is shown.
+            // An absent value has no position, so errors point at its key.
             let shown = if is_absent { place } else { value.place };
             map.push(Entry { key: name, place, value: Value { place: shown, body } });
         }
@@ -173,7 +174,7 @@ fn syntax(place: Place, what: &str, hint: &str) -> Problem {
     Problem::new(Kind::SYNTAX, what, fix).at(place, hint)
 }
 
-/// The first line of a span, never past that line's end.
+/// Converts a parser span to a `Place`: the span's first line, never past that line's end.
 fn place_of(start: Marker, end: Marker, lines: &[&str]) -> Place {
     let line = start.line().clamp(1, lines.len());
     let length = lines[line - 1].chars().count();
