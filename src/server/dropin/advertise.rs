@@ -1,5 +1,5 @@
 //! Prepares the advertised URLs as etcd does before it bootstraps: fills in the address of this
-//! machine, and waits for names that are not published yet.
+//! machine, and waits for host names that are not in DNS yet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -10,16 +10,17 @@ use super::parse::Flags;
 use super::url::{resolve, urls};
 use kat_proto::endpoint::{Endpoint, Socket};
 
-/// How long a new member waits for its own names to resolve, and how often it asks.
+/// How long a new member waits for its own host names to resolve.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
+/// The pause between two attempts to resolve a host name.
 const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Returns the sorted URLs that a flag advertises. If they are the default, on `localhost`, and
-/// the member listens on `0.0.0.0`, it advertises the source address of the default route.
+/// Returns the sorted URLs that `flag` advertises. If the flag has its default, on `localhost`, and
+/// the member listens on `0.0.0.0`, the URL has the source address of the default route instead.
 pub(super) fn advertised(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
     let given = sorted(urls(flags.text(flag)));
     let default = find(flag).expect("the flag is in the table").default;
-    // A member that the initial cluster has on `localhost` must advertise that.
+    // If `--initial-cluster` lists this member on `localhost`, it must advertise that URL.
     let is_pinned = flag == "initial-advertise-peer-urls"
         && flags.text("discovery-endpoints").is_empty()
         && flags.text("discovery-srv").is_empty()
@@ -39,8 +40,8 @@ pub(super) fn advertised(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<St
     given
 }
 
-/// Sorts URLs and removes repeated ones. The ids of the cluster and of its members are
-/// derived from them in this order, as in etcd.
+/// Sorts URLs and removes duplicates. As in etcd, the cluster ID and the member IDs are derived
+/// from the URLs in this order.
 fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<_> = urls.map(str::to_owned).collect();
     urls.sort_unstable();
@@ -54,9 +55,9 @@ fn own_urls(flags: &Flags) -> Vec<String> {
     sorted(members.filter(|(name, _)| *name == flags.text("name")).map(|(_, url)| url))
 }
 
-/// Returns the source address of the default route, of IPv4 if there is one. Connecting a UDP
-/// socket sends nothing, but makes the kernel choose it. The destinations are reserved for
-/// documentation, so only a default route leads there.
+/// Returns the source address of the default route, IPv4 if there is one. Connecting a UDP socket
+/// sends nothing, but makes the kernel choose a source address. The destinations are reserved for
+/// documentation, so only a default route leads to them.
 fn default_host() -> Option<IpAddr> {
     let source = |any: IpAddr, there: IpAddr| {
         let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -77,8 +78,8 @@ pub(super) fn check_hosts(flag: &str, advertised: &[String]) -> Result<(), FlagE
     })
 }
 
-/// Waits until the names resolve by which a new member is compared with `--initial-cluster`. The
-/// name of a pod is published only after the pod has started.
+/// Waits until the host names resolve that are needed to match a new member's advertised peer URLs
+/// with `--initial-cluster`. A pod's DNS name is published only after the pod has started.
 pub(super) fn await_names(flags: &Flags, advertised: &[String]) -> Result<(), FlagError> {
     let own = own_urls(flags);
     let is_compared = flags.is_given("initial-cluster")

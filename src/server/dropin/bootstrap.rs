@@ -1,12 +1,13 @@
-//! [`Bootstrap`]: how a member without data gets its cluster: it founds one with the members
-//! that the flags name, or joins one that exists.
+//! [`Bootstrap`]: how a member without data gets its cluster. The member bootstraps a new cluster
+//! with the members that the flags name, or joins an existing cluster.
 //!
-//! An initial member first asks the others whether it has been a member before. A member that has
+//! An initial member first asks its peers whether it has been a member before. A member that has
 //! lost its data must not vote a second time, so it is refused or replaced; etcd refuses only
 //! initial members.
-//! If another member runs stock etcd or is compatible, this one becomes compatible too, and gets
-//! its log from the leader even if it is an initial member.
-//! Deliberately not here: members that have data. They ignore these flags, as in etcd.
+//!
+//! If a peer runs stock etcd or is in the compatible phase of a migration, this member starts in
+//! the compatible phase too, and gets its log from the leader even if it is an initial member. A
+//! member that has data ignores these flags, as in etcd.
 
 use futures::future::join_all;
 
@@ -26,14 +27,15 @@ use kat_upkeep::repair::{Declined, Lost, claim};
 use kat_wire::api::{MemberList, Transport};
 use kat_wire::transport::{Program, check_stock_version};
 
-/// The id of a compatible cluster, and the oldest release among its stock members.
+/// The ID of a cluster in the compatible phase of a migration, and the oldest release among its
+/// stock etcd members.
 type Compatible = (ClusterId, Option<Release>);
 
-/// The flags for a member without data.
+/// The bootstrap flags of a member without data: `--initial-cluster*` and `--discovery-*`.
 #[derive(Clone, Debug)]
 pub(super) struct Bootstrap {
     name: String,
-    /// The members by name; with discovery only this one.
+    /// The initial members' peer URLs by name. With discovery, only this member at first.
     members: NamedMembers,
     token: String,
     is_joining: bool,
@@ -42,7 +44,7 @@ pub(super) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Checks the flags of a member with this name, which advertises these peer URLs.
+    /// Validates the bootstrap flags of the member `name`, whose peer URLs are `advertised`.
     pub(super) fn from_flags(
         flags: &Flags,
         name: &str,
@@ -89,13 +91,13 @@ impl Bootstrap {
         Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery, srv })
     }
 
-    /// Tells whether the flags name other members.
+    /// Returns whether the flags name other members, directly or through SRV records.
     pub(super) fn has_others(&self) -> bool {
         self.srv.is_some() || self.members.len() > 1
     }
 
-    /// Does the same as [`Bootstrap::origin`], but has a member replaced that has lost its data. It
-    /// waits for the other members, and answers on the sockets meanwhile.
+    /// Like [`Bootstrap::origin`], but a member that has lost its data is replaced by a new member.
+    /// Waits for the other members, and serves the standby endpoints on `sockets` meanwhile.
     pub(super) async fn origin_or_successor(
         mut self,
         transport: &Transport,
@@ -134,8 +136,8 @@ impl Bootstrap {
         })
     }
 
-    /// Decides with which ids and members this member begins. The other members are asked,
-    /// and those that do not answer count as not started.
+    /// Determines the cluster ID, member ID and initial members with which this member starts.
+    /// Queries the other members; a member that does not respond counts as not started.
     pub(super) async fn origin(mut self, transport: &Transport) -> Result<Origin, Report> {
         if let Some(srv) = &self.srv {
             self.members = srv.members().await?;
@@ -145,7 +147,7 @@ impl Bootstrap {
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
         let (clusters, compatible) = self.ask_others(transport).await?;
-        // The pods of a StatefulSet share their flags, so one that is added again says `new`.
+        // The pods of a StatefulSet share their flags, so a re-added pod also has the state `new`.
         let cluster = Origin::founded(own, &self.members, &self.token).identity.cluster;
         let lists = clusters.iter().filter(|list| list.cluster == cluster && compatible.is_none());
         if let Some(list) = lists.max_by_key(|list| list.applied)
@@ -173,8 +175,8 @@ impl Bootstrap {
         }
     }
 
-    /// Returns the member lists of the others, and their cluster if it is compatible. An error
-    /// means that one runs a version of stock etcd that kat does not mix with.
+    /// Returns the member lists of the peers that respond, and their cluster if it is in the
+    /// compatible phase. Fails if a peer runs a version of stock etcd that kat cannot mix with.
     async fn ask_others(
         &self,
         transport: &Transport,
@@ -200,19 +202,19 @@ impl Bootstrap {
         Ok((lists, programs.first().filter(|_| !is_finished).map(|(id, _)| (*id, release))))
     }
 
-    /// Finds this member in a cluster that exists.
+    /// Finds this member's ID in an existing cluster, for `--initial-cluster-state=existing`.
     async fn join(&self, transport: &Transport) -> Result<Origin, Report> {
         let (mut lists, compatible) = self.ask_others(transport).await?;
         if compatible.is_some() && lists.iter().any(|list| self.find_own(list).is_ok()) {
-            // Stock etcd does not say how recent its list is.
+            // Stock etcd does not report the applied index of its member list.
             lists.retain(|list| self.find_own(list).is_ok());
         }
         let stock_release = compatible.and_then(|(_, release)| release);
         Ok(Origin { is_compatible: compatible.is_some(), stock_release, ..self.joined(lists)? })
     }
 
-    /// Finds this member in the newest list. A member that is behind may still list the one that
-    /// this member replaces, at the same URLs.
+    /// Finds this member in the member list with the highest applied index. A lagging peer may
+    /// still list this member's predecessor, at the same URLs.
     fn joined(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
         let refused = |why: String| {
             let fix = "add this member with `etcdctl member add`, and start it with the flags that \
@@ -239,10 +241,10 @@ impl Bootstrap {
         }
     }
 
-    /// Finds this member in a cluster, whose members must be those of the flags, one to one.
+    /// Finds this member in a member list, which must match the members of the flags one to one.
     ///
-    /// Equal URLs are paired first. Only the rest is compared by address: a stale DNS record can
-    /// give a new member the address of a running one.
+    /// Equal URLs are paired first. Only the remaining URLs are compared by resolved address,
+    /// because a stale DNS record can give a new member the address of a running member.
     fn find_own<'a>(&self, cluster: &'a MemberList) -> Result<&'a Member, String> {
         if cluster.members.len() != self.members.len() {
             return Err("member count is unequal".to_owned());
@@ -275,14 +277,14 @@ fn is_equal(some: &[String], others: &[String]) -> bool {
     some.len() == others.len() && some.iter().all(|url| others.contains(url))
 }
 
-/// The peer URLs of all members that `--initial-cluster` names. A member with data, which ignores
-/// the flag, may still have to ask there whether it was removed.
+/// Returns the peer URLs of all members in `--initial-cluster`. A member with data ignores the flag
+/// for bootstrap, but may still query these URLs to learn whether it was removed.
 pub(super) fn named_urls(flags: &Flags) -> Vec<String> {
     named(flags.text("initial-cluster")).unwrap_or_default().into_values().flatten().collect()
 }
 
-/// Parses a list such as `a=http://a:2380,b=http://b:2380`. A member with several URLs is
-/// there several times.
+/// Parses a list such as `a=http://a:2380,b=http://b:2380`. A member with several URLs appears once
+/// for each URL.
 fn named(text: &str) -> Result<NamedMembers, FlagError> {
     let mut members = NamedMembers::new();
     for part in urls(text) {
@@ -295,19 +297,19 @@ fn named(text: &str) -> Result<NamedMembers, FlagError> {
     Ok(members)
 }
 
-/// The opposite of [`named`].
+/// Formats members as a value of `--initial-cluster`; the inverse of [`named`].
 fn list(members: &NamedMembers) -> String {
     let pairs = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
     pairs.map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// Whether a member has served clients: it publishes their URLs once it does.
+/// Whether a member has ever served clients, which its published client URLs show.
 fn has_served(cluster: &MemberList, id: MemberId) -> bool {
     cluster.members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
 }
 
-/// Whether a founder is no member any more. Several of them could elect a leader among
-/// themselves, beside the cluster that has removed them.
+/// Whether an initial member has been removed from its cluster. Several removed members could
+/// otherwise elect a leader among themselves, as a second cluster.
 fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
     let own = origin.identity.member.0;
     cluster.cluster == origin.identity.cluster
@@ -318,7 +320,7 @@ fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
 pub(super) fn stock_cluster(why: &str) -> Report {
     let fix = "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
                member remove`. Upgrade etcd first; or stop all members, and start kat on each";
-    // etcd's text.
+    // This prefix is etcd's error text.
     let why = format!("incompatible with current running cluster: {why}");
     Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why)
 }
@@ -338,8 +340,8 @@ fn removed(id: MemberId) -> Report {
     Kind::STORE.report("the member cannot bootstrap again", fix).because(why)
 }
 
-/// The cluster knows this member, and the data directory does not. That does not show that its
-/// data is lost.
+/// Returns the error for a member that the cluster knows, but whose data directory is empty. This
+/// does not prove that the member's data is lost.
 fn already_bootstrapped(id: MemberId) -> Report {
     let fix = "check --data-dir, that its volume is mounted, and that --name and the peer URLs are \
                not those of another member. Only if `etcdctl endpoint status --cluster` shows \
@@ -350,7 +352,8 @@ fn already_bootstrapped(id: MemberId) -> Report {
     Kind::STORE.report(what, fix).because(format!("member {id} has already been bootstrapped"))
 }
 
-/// The URLs of this member resolve to the address of a member that has served under other URLs.
+/// Returns the error for peer URLs that resolve to the address of another member, which has served
+/// clients under other URLs.
 fn same_address(urls: &[String], other: &Member) -> Report {
     let (urls, theirs) = (urls.join(","), other.peer_ur_ls.join(","));
     let why = format!(
@@ -367,7 +370,7 @@ mod tests {
     use super::*;
     use kat_proto::ids::{ClusterId, LogIndex};
 
-    /// A list that includes the log up to this entry. Its second member has this id.
+    /// Returns a member list at the index `applied`, whose second member has the ID `replaced`.
     fn listed(applied: u64, replaced: u64, has_served: bool) -> MemberList {
         let member = |id, name: &str, has_served| Member {
             id,

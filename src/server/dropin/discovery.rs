@@ -1,9 +1,9 @@
 //! [`Discovery`]: the members of a new cluster find one another through another etcd.
 //!
-//! The operator writes the size of the cluster there, under a token. Each member adds itself
-//! under the same token and waits until there are as many: the first ones found the cluster.
-//! Keys and values are those of etcd 3.7, so stock members can take part in the same
-//! discovery.
+//! The operator writes the size of the cluster to that etcd, the discovery service, under a token.
+//! Each member registers under the same token and waits until that many members have registered.
+//! The first members to register bootstrap the cluster. Keys and values are those of etcd 3.7, so
+//! stock members can take part in the same discovery.
 
 use std::time::Duration;
 
@@ -20,34 +20,34 @@ use kat_proto::ids::{MemberId, Revision};
 use kat_state::{Credentials, Error, EtcdStore, KV, Options, StateStore as _};
 use kat_wire::api::{ClientTls, TlsOptions, connect_to};
 
-/// Where etcd keeps what members write for each token.
+/// The key prefix in the discovery service under which members register, by token.
 const REGISTRY: &str = "/_etcd/registry";
 
-/// The pause before another attempt when the other etcd does not answer.
+/// The pause before another attempt when the discovery service is unavailable.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The flags `--discovery-*`.
+/// The settings of etcd's v3 discovery, from the flags `--discovery-*`.
 #[derive(Clone, Debug)]
 pub(super) struct Discovery {
-    /// Names the new cluster.
+    /// The discovery token, which identifies the new cluster.
     pub(super) token: String,
     endpoints: Vec<String>,
     options: Options,
     tls: TlsOptions,
 }
 
-/// Why a member takes no part.
+/// The reason why a discovery attempt failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 enum Obstacle {
-    /// The other etcd does not answer: it is asked again.
+    /// A request to the discovery service failed. It is retried if the service is unavailable.
     Store(#[from] Error),
-    /// The operator or another token has to help.
+    /// A permanent failure, such as a full cluster: the operator must act, or use a new token.
     Refused(String),
 }
 
 impl Discovery {
-    /// The flags, if there are any.
+    /// Reads the discovery flags. Returns `None` if discovery is not configured.
     pub(super) fn from_flags(flags: &Flags) -> Result<Option<Discovery>, FlagError> {
         let (token, endpoints) = (flags.text("discovery-token"), flags.list("discovery-endpoints"));
         if token.is_empty() != endpoints.is_empty() {
@@ -78,8 +78,8 @@ impl Discovery {
         Ok(Some(Discovery { token, endpoints, options, tls }))
     }
 
-    /// Adds a member, given as `name=url`, and waits for the others. Returns all members, in
-    /// the form of `--initial-cluster`.
+    /// Registers a member, given as `name=url`, and waits for the other members. Returns all
+    /// initial members, in the form of `--initial-cluster`.
     pub(super) async fn join(&self, own: MemberId, member: &str) -> Result<String, Report> {
         let fix = "write the cluster size under a new token, and start all members with it";
         let refused = |why: String| {
@@ -99,7 +99,7 @@ impl Discovery {
         }
     }
 
-    /// A channel to each endpoint. The certificates are needed only for `https`.
+    /// Creates a gRPC channel to each endpoint. Certificates are loaded only if one uses TLS.
     fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
         let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
@@ -161,14 +161,14 @@ fn refused(why: &str) -> Obstacle {
     Obstacle::Refused(why.to_owned())
 }
 
-/// The members that wrote first; they found the cluster.
+/// Returns the first `size` members that registered; they bootstrap the cluster.
 fn first(mut members: Vec<KV>, size: usize) -> Vec<KV> {
     members.sort_by_key(|member| member.version);
     members.truncate(size);
     members
 }
 
-/// The values of all members, as one list.
+/// Joins the registered `name=url` values into a value of `--initial-cluster`.
 fn list(members: &[KV]) -> Result<String, Obstacle> {
     let values = members.iter().map(|member| std::str::from_utf8(&member.value));
     let values: Vec<_> =

@@ -1,6 +1,6 @@
 //! Looks up SRV records.
 //!
-//! `net/dns.rs` asks the name servers. The addresses of hosts are not looked up here, but by the
+//! `net/dns.rs` queries the name servers. The addresses of hosts are not looked up here, but by the
 //! system's resolver.
 
 use futures::future::join_all;
@@ -8,15 +8,15 @@ use futures::future::join_all;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_wire::net::dns::{self, NameServers};
 
-/// The type of an SRV record.
+/// The DNS record type SRV.
 const SERVICE: u16 = 33;
 
-/// The services of a cluster in a DNS domain.
+/// The DNS domain that has the SRV records of a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Domain {
     /// The value of `--discovery-srv`.
     pub(super) name: String,
-    /// The value of `--discovery-srv-name`, which tells the clusters of a domain apart.
+    /// The value of `--discovery-srv-name`, which distinguishes the clusters of a domain.
     pub(super) suffix: String,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Domain {
 pub(super) struct Record {
     /// The target without its final dot, and the port.
     pub(super) endpoint: Endpoint,
-    /// Clients prefer the lowest.
+    /// The record's priority. Clients prefer the lowest value.
     pub(super) priority: u16,
     /// The share of connections among the records of one priority.
     pub(super) weight: u16,
@@ -39,8 +39,8 @@ impl Domain {
         format!("_{service}{ssl}{dash}{}._tcp.{}", self.suffix, self.name)
     }
 
-    /// Returns the records of a service with TLS, then those without. Each kind is sorted, so all
-    /// members see the same order. It is an error only if neither kind has a record.
+    /// Returns the SRV records of a service with TLS, then those without TLS. Each group is sorted,
+    /// so all members see the same order. Fails only if neither group has a record.
     pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
         let servers = NameServers::of_system();
         let queries = [true, false].map(|is_secure| (self.query(service, is_secure), is_secure));
@@ -63,7 +63,7 @@ impl Domain {
     }
 }
 
-/// Returns the records of the first name in the search list that has some.
+/// Returns the SRV records of the first name in the resolver's search list that has any.
 async fn look_up(
     servers: &NameServers,
     query: &str,
@@ -93,7 +93,8 @@ fn records_in(answers: &[([u8; 6], String)], is_secure: bool) -> Result<Vec<Reco
     if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }
 }
 
-/// Returns a target as the host of a URL. The target `.` means that there is no such service.
+/// Converts an SRV target to the host of a URL. Returns `None` for an invalid name, and for `.`,
+/// which means that there is no such service.
 fn host(target: &str) -> Option<String> {
     let host = target.strip_suffix('.').unwrap_or(target);
     let is_valid = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));

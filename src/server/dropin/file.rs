@@ -13,7 +13,7 @@ use super::value::{boolean, check, normalized};
 use crate::config::{Document, Entry, Meaning, Value, parse_lenient};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
-/// Every key in a group, and its flag.
+/// The nested keys of the configuration file, each with the flag that it sets.
 const IN_GROUPS: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
     ("client-transport-security.key-file", "key-file"),
@@ -43,7 +43,7 @@ const IN_GROUPS: &[(&str, &str)] = &[
     ("discovery-config.client.keepalive-timeout", "discovery-keepalive-timeout"),
 ];
 
-/// Keys in a group whose flags are also keys outside of it.
+/// Nested keys whose flags can also be set by a top-level key.
 const ALSO_IN_GROUPS: &[(&str, &str)] = &[
     ("discovery-config.client.secure.cert", "discovery-cert"),
     ("discovery-config.client.secure.key", "discovery-key"),
@@ -66,12 +66,12 @@ const WERE_EXPERIMENTAL: &[&str] = &[
     "peer-skip-client-san-verification",
 ];
 
-/// Flags that are no keys. etcd's own sample file has `discovery-fallback: 'proxy'`, which
-/// etcd ignores.
+/// Flags that the configuration file cannot set. The sample file that comes with etcd has
+/// `discovery-fallback: 'proxy'`, which etcd ignores.
 const NOT_KEYS: &[&str] =
     &["config-file", "version", "discovery-fallback", "client-crl-file", "peer-crl-file"];
 
-/// Flags for which an empty text in the file leaves the default, beside those that take URLs.
+/// Flags for which an empty string in the file keeps the default, as it does for URL flags.
 const EMPTY_IS_DEFAULT: &[&str] = &[
     "client-cert-allowed-hostname",
     "peer-cert-allowed-cn",
@@ -79,24 +79,24 @@ const EMPTY_IS_DEFAULT: &[&str] = &[
     "host-whitelist",
 ];
 
-/// A key that restricts access, and for which there is no flag.
+/// A key that restricts access and has no flag. A file that gives it a value is refused.
 const NOT_SUPPORTED: &str = "client-transport-security.allowed-cn";
 
-/// The settings of a file, and what the log must say about it.
+/// The settings of an etcd configuration file, and the warnings to log about the file.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     /// The values, by flag.
     pub(super) given: BTreeMap<&'static str, String>,
     pub(super) warnings: Vec<String>,
-    /// The keys that stand for no flag.
+    /// The keys that correspond to no flag.
     pub(super) unknown: Vec<String>,
 }
 
-/// Reads a file.
+/// Reads the etcd configuration file at `path`.
 pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
-    // It comes with text that was copied from a web page, and YAML does not take it for a space.
+    // No-break spaces come with text copied from a web page, and are no whitespace in YAML.
     let has_one = |line: &str| line.split('#').next().is_some_and(|it| it.contains('\u{a0}'));
     let space = text
         .lines()
@@ -124,7 +124,7 @@ fn read_text(text: &str) -> Result<Contents, FlagError> {
 }
 
 impl Contents {
-    /// Reads the file or one of its groups, whose name is the prefix of its keys.
+    /// Reads the file's top-level mapping, or the nested mapping whose keys begin with `prefix`.
     fn read_group(&mut self, value: &Value, prefix: &str) -> Result<(), FlagError> {
         let entries = match value.meaning() {
             Meaning::Map(entries) => entries,
@@ -146,7 +146,7 @@ impl Contents {
                 self.read_key(key, value)?;
             }
         }
-        // After the current keys, which win.
+        // The `experimental-` keys are read last, because the current keys win.
         for (key, value) in old {
             self.read_experimental(key, value);
         }
@@ -206,7 +206,7 @@ fn in_groups() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     IN_GROUPS.iter().chain(ALSO_IN_GROUPS)
 }
 
-/// Returns the value of a key as its flag would have it; `None` if the default stays.
+/// Validates a key's value, and returns it in the syntax of its flag; `None` keeps the default.
 fn checked(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
     let is_nested = |item: &Value| matches!(item.meaning(), Meaning::Map(_) | Meaning::List(_));
     match value.meaning() {
@@ -245,7 +245,7 @@ fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
     })
 }
 
-/// Translates the further words that YAML 1.1 has for booleans.
+/// Translates YAML 1.1's additional booleans, such as `yes` and `off`, to `true` or `false`.
 fn as_boolean(text: &str) -> String {
     match text.to_ascii_lowercase().as_str() {
         "y" | "yes" | "on" => "true".to_owned(),

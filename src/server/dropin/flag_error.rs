@@ -3,7 +3,7 @@
 use super::secrets::without_passwords;
 use crate::errors::Report;
 
-/// Why a command line is refused.
+/// An invalid flag, environment variable or configuration file of the etcd drop-in.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct FlagError {
@@ -14,12 +14,12 @@ pub struct FlagError {
 }
 
 impl FlagError {
-    /// The value of a flag cannot be used.
+    /// Creates the error for an unusable value, with exit code 1. Passwords in URLs are redacted.
     pub(super) fn new(text: impl std::fmt::Display) -> FlagError {
         FlagError { text: without_passwords(&text.to_string()), exit: 1 }
     }
 
-    /// A flag cannot be parsed.
+    /// Creates the error for a flag that cannot be parsed, with exit code 2.
     pub(super) fn syntax(text: impl Into<String>) -> FlagError {
         FlagError { text: without_passwords(&text.into()), exit: 2 }
     }

@@ -21,23 +21,23 @@ pub(super) enum Kind {
     Urls,
     /// Feature gates, as `Name=bool,...`.
     Gates,
-    /// One of these words.
+    /// One of the listed words.
     Choice(&'static [&'static str]),
 }
 
-/// Whether a flag has an effect.
+/// Whether an etcd flag has an effect in kat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// The same as with etcd.
+    /// The flag has the same effect as in etcd.
     Works,
-    /// It is accepted and has no effect.
+    /// The flag is accepted and has no effect.
     HasNone,
-    /// A member without data does not start with it, because the operator needs what it asks for.
-    /// One with data ignores it, as in etcd.
+    /// A member without data refuses to start with the flag, because the operator depends on its
+    /// effect. A member with data ignores the flag, as in etcd.
     Refused,
 }
 
-/// One flag.
+/// The definition of one etcd server flag.
 #[derive(Debug)]
 pub(super) struct Flag {
     pub(super) name: &'static str,
@@ -57,7 +57,7 @@ const fn flag(
     Flag { name, kind, default, effect, help }
 }
 
-/// The first stage is that of etcd 3.5, and only for a member with data.
+/// The values of `--v2-deprecation`. `not-yet`, from etcd 3.5, is only for a member with data.
 const V2_STAGES: &[&str] =
     &["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
@@ -253,7 +253,7 @@ pub(super) const REMOVED: &[&str] = &[
     "retry-interval", "snapshot", "v", "vv", "test.coverprofile", "test.outputdir",
 ];
 
-/// The maturity of a feature, which sets its default.
+/// The maturity of a feature gate, which decides the gate's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Off by default.
@@ -273,7 +273,7 @@ const fn gate(name: &'static str, stage: Stage) -> Gate {
     Gate { name, stage }
 }
 
-/// All feature gates, with the two that set all gates of a stage.
+/// All feature gates, including `AllAlpha` and `AllBeta`, which set all gates of a stage.
 pub(super) const GATES: &[Gate] = &[
     gate(ALL_ALPHA, Stage::Alpha),
     gate(ALL_BETA, Stage::Beta),
@@ -296,9 +296,9 @@ pub(super) const GATES_WITHOUT_EFFECT: &[&str] = &[
     "TxnModeWriteWithSharedBuffer",
 ];
 
-/// Sets all gates that are off by default.
+/// The feature gate that sets all alpha gates, which are off by default.
 pub(super) const ALL_ALPHA: &str = "AllAlpha";
-/// Sets all gates that are on by default.
+/// The feature gate that sets all beta gates, which are on by default.
 pub(super) const ALL_BETA: &str = "AllBeta";
 
 /// Flags of etcd 3.5 and 3.6 that are feature gates now.
@@ -317,8 +317,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(OLDER)
 }
 
-/// Tells whether etcd 3.7 has dropped a flag. It ignores the variable and the key of such a flag,
-/// so an invalid value there is no reason to refuse the start.
+/// Returns whether etcd 3.7 has dropped a flag. etcd 3.7 ignores the environment variable and the
+/// file key of such a flag, so an invalid value there is no reason to refuse the start.
 pub(super) fn is_older(flag: &Flag) -> bool {
     OLDER.iter().any(|older| older.name == flag.name)
 }
@@ -328,7 +328,7 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-/// Returns the page that `--help` prints.
+/// Returns the text that `--help` prints.
 pub fn help() -> String {
     let mut page = String::from(
         "Usage:\n\n  etcd [flags]\n    Start a server that serves etcd's API.\n\n  \
@@ -359,7 +359,8 @@ pub fn help() -> String {
     page
 }
 
-/// Returns the rows of the manual for the flags that have an effect, have none, or are refused.
+/// Returns the manual's table rows for the flags that have an effect (`Some(true)`), have no effect
+/// (`Some(false)`), or are refused (`None`).
 #[cfg(any(test, feature = "testing"))]
 pub fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
     let effect = has_effect.map_or(Refused, |has_effect| if has_effect { Works } else { HasNone });

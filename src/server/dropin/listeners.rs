@@ -10,7 +10,7 @@ use crate::errors::{Kind, Report};
 use crate::process::check_open_files;
 use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
 
-/// The listeners for clients, and those for metrics.
+/// The bound listeners for clients and for metrics.
 pub(super) struct ClientListeners {
     pub(super) clients: Vec<Listener>,
     pub(super) metrics: Vec<Listener>,
@@ -44,8 +44,8 @@ pub(super) fn bind_for_peers(
     bind(settings, "peers", &settings.urls.listen_peers, tls, Protocols::All)
 }
 
-/// Binds URLs of one kind. An `http` URL and an `https` URL with the same address share a
-/// listener.
+/// Binds a listener for each URL; `kind` names their purpose in the log. An `http` URL and an
+/// `https` URL with the same address share a listener.
 fn bind(
     settings: &Settings,
     kind: &str,

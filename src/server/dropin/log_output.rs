@@ -11,13 +11,13 @@ use super::flag_error::FlagError;
 use super::parse::Flags;
 use crate::log::{self, Form, Output, Rotating, Rotation};
 
-/// The output that is the journal of systemd.
+/// The value of `--log-outputs` that selects systemd's journal.
 const JOURNAL: &str = "systemd/journal";
 
-/// Outputs that are no files.
+/// The values of `--log-outputs` that are not file paths.
 const STREAMS: [&str; 4] = ["default", "stderr", "stdout", JOURNAL];
 
-/// Starts the log. Errors in other flags are written there.
+/// Starts logging as the log flags specify, so that errors in other flags can be logged.
 ///
 /// # Errors
 /// A value is invalid, or an output cannot be opened.
@@ -80,12 +80,12 @@ fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
         let file = Rotating::open(path, rotation.clone())?;
         return Ok(Output::Rotating(Arc::new(Mutex::new(file))));
     }
-    // The umask decides who reads it, as in etcd: a log shipper may run as another user.
+    // As in etcd, the umask sets the file's mode: a log shipper may run as another user.
     let file = File::options().create(true).append(true).open(path)?;
     Ok(Output::File(Arc::new(Mutex::new(file))))
 }
 
-/// How the file among the outputs is rotated, if it is.
+/// Returns the rotation settings of the log file, or `None` if rotation is off.
 fn rotation(flags: &Flags, outputs: &[String]) -> Result<Option<Rotation>, FlagError> {
     if !flags.is_on("enable-log-rotation") {
         return Ok(None);

@@ -1,11 +1,11 @@
-//! Finds out whether an empty data directory is that of a new member or of a lost one, with the
-//! setting `replace`.
+//! Decides whether an empty data directory belongs to a new member or to a member that has lost its
+//! data. It is used with `KAT_REPAIR=replace`.
 //!
-//! Initial members bootstrap a cluster only when each of them answers that it is empty too. A
-//! silent one may have the data, and two empty members of three would be a quorum without it.
-//! The same holds for one that answers for another cluster, or for a restored one.
+//! Initial members bootstrap a cluster only when each of them responds that it is empty too. An
+//! unresponsive member may have the data, and two empty members of three would be a quorum without
+//! that member. The same holds for a member that responds for another or a restored cluster.
 //!
-//! The members that the flags name may have left since, so those that call are asked too.
+//! The members that the flags name may have left since, so peers that connect are queried too.
 
 use std::time::Duration;
 
@@ -23,17 +23,19 @@ use kat_wire::transport::Program;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// The cluster of another member.
+/// The member list that a peer reports, and how that peer's cluster began.
 struct Listed {
     list: MemberList,
-    /// Whether its members began with a snapshot, which a member without data lacks.
+    /// Whether the cluster was restored from a snapshot, which a member without data lacks.
     is_restored: bool,
-    /// Whether an initial member would bootstrap a second cluster beside it.
+    /// Whether this member, as an initial member, would bootstrap a second cluster beside the
+    /// peer's.
     is_foreign: bool,
 }
 
-/// Waits until another member lists its cluster, or all are empty. Returns that list and this
-/// member's id in it, if the member is lost. `founds` is the cluster that it would bootstrap.
+/// Waits until a peer reports its member list, or all initial members are empty. If this member has
+/// lost its data, returns that list and this member's old ID; otherwise `None`. `founds` is the ID
+/// of the cluster that this member would bootstrap, or `None` if it joins.
 pub(super) async fn find(
     transport: &Transport,
     repairs: &Repairer,
@@ -55,7 +57,7 @@ pub(super) async fn find(
         repairs.host().check_unchanged()?;
         let lists = others.iter().zip(lists).filter_map(|((name, _), it)| Some((*name, it?)));
         let of_callers = callers.iter().zip(of_callers).filter_map(|(url, it)| Some((url, it?)));
-        // A caller may be a forgotten member of a cluster that the operator has given up.
+        // A connecting peer may be a leftover of a cluster that the operator has abandoned.
         let is_own =
             |it: &Listed| founds.is_none_or(|own| own == it.list.cluster) && lost_id(it).is_some();
         let newest = lists.max_by_key(|(_, it)| it.list.applied).or_else(|| {
@@ -97,7 +99,8 @@ pub(super) fn added(list: &MemberList, peer_urls: &[String]) -> Option<MemberId>
     own.next().map(|member| MemberId(member.id))
 }
 
-/// Asks the member at these URLs. A new learner has no list yet.
+/// Queries the peer at `urls` for its member list. Returns `None` if the peer does not respond or
+/// has no list yet, like a new learner.
 async fn listed(
     transport: &Transport,
     urls: &[String],
@@ -105,7 +108,7 @@ async fn listed(
 ) -> Option<Listed> {
     let answer = transport.members_and_program(urls).await.ok();
     let (list, program) = answer.filter(|(list, _)| !list.members.is_empty())?;
-    // Any other member takes its log from the raft leader.
+    // A member that joins, or enters the compatible phase, gets its log from the raft leader.
     let Some(founds) = founds.filter(|_| program == Program::Finished) else {
         return Some(Listed { list, is_restored: false, is_foreign: false });
     };
@@ -115,8 +118,9 @@ async fn listed(
     Some(Listed { is_foreign: is_restored || list.cluster != founds, is_restored, list })
 }
 
-/// Tells whether a listed member is this one, and has served, is being replaced, or should have
-/// been restored. One that an operator has added has no name before its first start.
+/// Returns whether a listed member is this member, and has served clients, is being replaced, or
+/// should have been restored. A member that an operator has added has no name before its first
+/// start.
 fn is_lost(member: &Member, name: &str, peer_urls: &[String], is_restored: bool) -> bool {
     member.name == name
         && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))

@@ -1,4 +1,4 @@
-//! Log lines with which an etcd starts and ends, and which scripts and operators look for.
+//! The log lines of etcd's startup and shutdown, which scripts and operators look for.
 
 use serde_json::{Map, Value, json};
 
@@ -12,7 +12,7 @@ use crate::log::{self, FATAL, Form, Output};
 use kat_wire::api::ETCD_VERSION;
 use kat_wire::api::Exclusion;
 
-/// Flags with a warning of etcd itself.
+/// Deprecated flags, each with the warning that etcd logs for it.
 const DEPRECATED: &[(&str, &str)] = &[
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
@@ -24,13 +24,13 @@ const DEPRECATED: &[(&str, &str)] = &[
 
 /// Logs why the flags are refused.
 pub fn log_refusal(error: &FlagError) {
-    // This has no effect if the log was started as the flags want it.
+    // This has no effect if `start_log` has already started the log.
     log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
     tracing::warn!(error = error.text, "failed to verify flags");
 }
 
-/// Logs why the server does not start or has failed. etcd begins this line in the same way,
-/// whatever the reason is.
+/// Logs why the server does not start or has failed. The message is always `discovery failed`, as
+/// in etcd, whatever the reason is.
 pub(super) fn log_failure(report: &Report) {
     let Report { what, why, fix, code, .. } = report;
     let error = why.as_ref().unwrap_or(what);
@@ -80,7 +80,8 @@ pub(super) fn log_flags(settings: &Settings) {
     }
 }
 
-/// Returns the gates that the operator has set, and that do nothing or lack what they need.
+/// Returns the feature gates that the operator has set, and that have no effect or lack a setting
+/// that they need.
 fn gates_without_effect(settings: &Settings) -> Vec<&'static str> {
     let flags = &settings.flags;
     let is_idle = |name: &&str| match *name {
@@ -114,7 +115,7 @@ pub(super) fn log_start(settings: &Settings, is_initialized: bool) {
 
 fn value(flag: &Flag, flags: &Flags) -> Value {
     if flag.name == "v2-deprecation" {
-        // etcd's default holds, whatever is given.
+        // etcd enforces the default, whatever value is given.
         return json!(flag.default);
     }
     match flag.kind {
@@ -127,7 +128,7 @@ fn value(flag: &Flag, flags: &Flags) -> Value {
     }
 }
 
-/// Logs that the member ends because it was removed from its cluster.
+/// Logs that the member stops because it was removed from its cluster.
 pub(super) fn log_removal() {
     let error = "the member has been permanently removed from the cluster";
     tracing::warn!(error, "server error");

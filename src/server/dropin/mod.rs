@@ -1,8 +1,8 @@
 //! The drop-in for etcd: `kat-agent etcd`, or the binary under the name `etcd`.
 //!
-//! It starts from the unit files, static pods, configuration files and scripts that start
-//! stock etcd. Those rely on etcd's flags, on some lines of its log, and on its exit codes.
-//! It serves a member without a KAT node: no keys under `/kat/`, no election.
+//! The drop-in starts from the unit files, static pods, configuration files and scripts that start
+//! stock etcd. They rely on etcd's flags, on some lines of its log, and on its exit codes. The
+//! drop-in serves a member without a KAT node: no keys under `/kat/`, no KAT Leader election.
 //!
 //! ```text
 //!   arguments, ETCD_* or a file ─ Flags ─ Settings ─ serve ─ Member

@@ -1,4 +1,4 @@
-//! Opens the member of an etcd, after it has created, taken over or repaired it.
+//! Opens the drop-in's member, after creating it, taking it over from etcd, or repairing it.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -20,16 +20,16 @@ use crate::migration::{self, Plan};
 use kat_upkeep::{FIRST_PODS, Place, scale};
 use kat_wire::api::{Listener, Tls, Transport};
 
-/// A member that was opened, and the listeners for the others.
+/// An opened member, with the lock of its data directory and its peer listeners.
 pub(super) struct Opened {
     pub(super) lock: Lock,
     pub(super) member: Member,
     pub(super) peers: Vec<Listener>,
-    /// Whether it had data before.
+    /// Whether the data directory had a member before this start.
     pub(super) was_initialized: bool,
 }
 
-/// Opens the member, and creates it before if it does not exist.
+/// Opens the member, and first creates it if it does not exist.
 pub(super) async fn open(
     settings: &Settings,
     repairs: &Repairs,
@@ -39,9 +39,11 @@ pub(super) async fn open(
     opened.map_err(|why| if settings.pod.is_some() { pod::on_refused(repairs, why) } else { why })
 }
 
-/// The other members are asked for the cluster before the port for them is bound: initial members
-/// that start at the same time would otherwise wait for one another's answers. With the setting
-/// `replace`, the standby answers them.
+/// Creates, takes over or repairs the member as needed, and opens it.
+///
+/// The peers are queried before the peer port is bound: initial members that start at the same time
+/// would otherwise wait for one another's responses. With `KAT_REPAIR=replace`, the port is bound
+/// first, and the standby server responds to the peers.
 async fn prepare_and_open(
     settings: &Settings,
     repairs: &Repairs,
@@ -99,8 +101,8 @@ async fn prepare_and_open(
     let was_initialized = member_exists(data_dir)?;
     log_start(settings, was_initialized);
     let mut settings = settings.clone();
-    // As in etcd, a member without data ignores the flag: initial members with the same flags
-    // would otherwise remove one another.
+    // As in etcd, a member without data ignores `--force-new-cluster`: initial members with the
+    // same flags would otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
     let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
     open_blocking(move || write_member(&settings, origin, takeover, was_initialized)).await?;
@@ -112,7 +114,7 @@ async fn prepare_and_open(
     Ok(Opened { lock, member, peers, was_initialized })
 }
 
-/// Creates the member, or takes over that of stock etcd.
+/// Creates the member on disk, or takes over the data directory of stock etcd.
 fn write_member(
     settings: &Settings,
     origin: Option<Origin>,
@@ -154,8 +156,9 @@ async fn lock(settings: &Settings) -> Result<Lock, Report> {
     Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
 }
 
-/// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
-/// compatible; `None` for any other directory. A pod calls `stand_by` before it waits for others.
+/// Checks the data directory of a stock etcd and its cluster. Returns the takeover plan and whether
+/// the member starts in the compatible phase, or `None` if the directory is not etcd's. A pod calls
+/// `stand_by` before it waits for other members.
 async fn plan_takeover(
     settings: &Settings,
     repairs: &Repairs,
@@ -167,7 +170,8 @@ async fn plan_takeover(
         move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
     while let Some(pod) = pod {
-        // A scale-down under etcd has left this volume, if the migration is finished without it.
+        // The volume may be left from a scale-down under etcd, if the migration finished without
+        // it.
         if scale::is_removed(&pod.set, transport, plan.identity(), (FIRST_PODS, Vec::new())).await {
             return Err(scale::on_removed(repairs, plan.identity()));
         }
@@ -196,8 +200,9 @@ fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// Refuses to bootstrap over an archive, unless another member of this cluster runs and may have
-/// written it. The archive is listed first, so that no member starts unnoticed in between.
+/// Refuses to bootstrap over an existing archive, unless another member of this cluster runs and
+/// may have written it. The archive is listed before the peers are queried, so that no member
+/// starts unnoticed in between.
 async fn refuse_old_archive(
     settings: &Settings,
     origin: &Origin,

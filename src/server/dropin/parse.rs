@@ -5,7 +5,7 @@
 //! counts. A variable `ETCD_NAME` stands for `--name`; both together are refused. A
 //! configuration file replaces all flags and variables.
 //!
-//! Deliberately not here: what the flags mean, which is in `settings.rs`.
+//! `settings.rs` interprets the flags.
 
 use std::collections::BTreeMap;
 use std::slice::Iter;
@@ -22,42 +22,42 @@ use super::value::{boolean, check, normalized};
 use crate::config::MemberSettings;
 use kat_proto::units::parse_duration;
 
-/// The prefix of variables.
+/// The prefix of the environment variables that set flags.
 const PREFIX: &str = "ETCD_";
 
-/// A variable that container images of etcd set, and that is no flag.
+/// An environment variable that etcd's container images set, and that is not a flag.
 const IMAGE_VERSION: &str = "ETCD_VERSION";
 
-/// A line for the log, which starts after the flags are parsed.
+/// A message about the flags. It is logged later, because logging starts after flag parsing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Note {
     /// A warning.
     Warning(String),
-    /// A variable that was used, and its value.
+    /// An environment variable that set a flag: its name and value.
     Used(String, String),
-    /// A variable that stands for no flag, as `NAME=value` with the value redacted.
+    /// An `ETCD_*` variable that corresponds to no flag, as `NAME=value` with the value redacted.
     Unrecognized(String),
-    /// Keys of the configuration file that mean nothing here.
+    /// Keys of the configuration file that have no effect in kat.
     UnknownKeys(Vec<String>),
-    /// The configuration file.
+    /// The path of the configuration file that was loaded.
     Loaded(String),
 }
 
-/// The flags that were given, with their values.
+/// The etcd flags that were given by arguments, environment variables or a configuration file.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
     given: BTreeMap<&'static str, String>,
     pub(super) notes: Vec<Note>,
     /// Whether `--help` was given.
     pub wants_help: bool,
-    /// Whether the values are those of a configuration file.
+    /// Whether the values come from a configuration file.
     pub(super) is_file: bool,
-    /// The variables of kat itself. They count beside a configuration file too.
+    /// The `KAT_*` environment variables. They apply even with a configuration file.
     pub(crate) variables: BTreeMap<String, String>,
 }
 
 impl Flags {
-    /// Parses the arguments behind the name of the program.
+    /// Parses the arguments after the program's name.
     ///
     /// # Errors
     /// A flag is unknown, a value is invalid, or an argument is no flag.
@@ -93,7 +93,7 @@ impl Flags {
         Ok(flags)
     }
 
-    /// Adds the variables, or replaces everything by the configuration file.
+    /// Adds the `ETCD_*` environment variables, or replaces all flags by the configuration file.
     ///
     /// # Errors
     /// The file or a variable is invalid, or a flag was given twice: as an argument and as a
@@ -167,7 +167,7 @@ impl Flags {
             }
             let counts = |flag: &&Flag| !is_older(flag) || check(flag, value).is_ok();
             let Some(flag) = self.find_current(&name).filter(counts) else {
-                // Images keep passwords for their own scripts in such variables.
+                // Container images keep passwords for their own scripts in `ETCD_*` variables.
                 let is_harmless = ["", "true", "false"].contains(&value.as_str());
                 let shown = if is_harmless { value.as_str() } else { REDACTED };
                 self.notes.push(Note::Unrecognized(format!("{variable}={shown}")));
@@ -189,7 +189,8 @@ impl Flags {
         Ok(())
     }
 
-    /// Handles flags that etcd 3.7 has removed. Returns whether this is one.
+    /// Handles a flag that etcd 3.7 has removed or made a feature gate. Returns `false` for other
+    /// names.
     fn take_removed(&mut self, name: &str, value: Option<&str>) -> bool {
         if REMOVED.contains(&name) {
             self.warn(format!("--{name} has no effect any more"));
@@ -205,7 +206,7 @@ impl Flags {
         true
     }
 
-    /// Finds a flag, by its current name or by that with `experimental-`.
+    /// Finds a flag by its current name, or by its former name with the prefix `experimental-`.
     fn find_current(&mut self, name: &str) -> Option<&'static Flag> {
         let flag = find(name);
         if flag.is_some() {
@@ -229,12 +230,12 @@ impl Flags {
         self.given.insert(flag.name, value);
     }
 
-    /// Tells whether a flag was given.
+    /// Returns whether a flag was given.
     pub(super) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
-    /// Tells whether a variable was used.
+    /// Returns whether an environment variable has set a flag.
     pub(super) fn has_used(&self, variable: &str) -> bool {
         self.notes.iter().any(|note| matches!(note, Note::Used(name, _) if name == variable))
     }
@@ -250,24 +251,24 @@ impl Flags {
         boolean(self.text(name)) == Some(true)
     }
 
-    /// Returns the value of a number. Those that are too large for the type are its largest.
+    /// Returns the value of an integer flag, capped at `i64::MAX`.
     pub(super) fn number(&self, name: &str) -> i64 {
         self.text(name).parse().unwrap_or(i64::MAX)
     }
 
-    /// Returns the value of a duration.
+    /// Returns the value of a duration flag.
     pub(super) fn duration(&self, name: &str) -> Duration {
         parse_duration(self.text(name)).expect("the value was checked before")
     }
 
-    /// Returns the parts of a list.
+    /// Returns the non-empty items of a comma-separated flag.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let parts = self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty());
         parts.map(str::to_owned).collect()
     }
 
-    /// Tells whether a feature gate is on: its own setting counts, then that of its stage,
-    /// then the default.
+    /// Returns whether a feature gate is on: by the gate's own setting, else by `AllAlpha` or
+    /// `AllBeta`, else by default.
     pub(super) fn is_open(&self, gate: &Gate) -> bool {
         let gates = self.list("feature-gates");
         let last = |name: &str| {
@@ -285,19 +286,19 @@ impl Flags {
         last(gate.name).or(of_stage).unwrap_or(gate.stage == Stage::Beta)
     }
 
-    /// Tells whether the feature gate with this name is on.
+    /// Returns whether the feature gate `name` is on.
     pub(super) fn is_gate_on(&self, name: &str) -> bool {
         self.gates().any(|(gate, is_on)| gate.name == name && is_on)
     }
 
-    /// Tells whether a feature gate is named in the flags, or switched by that of its stage.
+    /// Returns whether a feature gate is named in the flags, or changed by `AllAlpha` or `AllBeta`.
     pub(super) fn is_gate_given(&self, gate: &Gate) -> bool {
         let names_it = |given: &String| given.split('=').next().map(str::trim) == Some(gate.name);
         self.list("feature-gates").iter().any(names_it)
             || self.is_open(gate) != (gate.stage == Stage::Beta)
     }
 
-    /// Returns the given flags with this effect whose value is not the default.
+    /// Returns the names of the flags that have the given `effect` and a non-default value.
     pub(super) fn changed(&self, effect: Effect) -> Vec<&'static str> {
         let is_changed =
             |flag: &&Flag| self.given.get(flag.name).is_some_and(|value| value != flag.default);
@@ -305,7 +306,7 @@ impl Flags {
         flags.map(|flag| flag.name).collect()
     }
 
-    /// Returns the names of all feature gates, with whether they are on.
+    /// Returns all feature gates, each with whether it is on.
     pub(super) fn gates(&self) -> impl Iterator<Item = (&'static Gate, bool)> {
         GATES.iter().map(|gate| (gate, self.is_open(gate)))
     }

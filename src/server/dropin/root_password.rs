@@ -1,4 +1,4 @@
-//! The root password of `KAT_ROOT_PASSWORD_FILE`, which is in force before clients are served.
+//! Applies the root password from `KAT_ROOT_PASSWORD_FILE` before clients are served.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,12 +16,13 @@ use kat_wire::api::PASSWORD_BYTES_MAX;
 
 const PASSWORD_FILE_BYTES_MAX: u64 = 4 << 10;
 
-/// How often a running member reads the file.
+/// How often a running member reads the password file again.
 const READ_EVERY: Duration = Duration::from_secs(2);
-/// The pause before a member tries again to put the root password in force.
+/// The pause before a member tries again to set the root password.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// Reads the first line of the file with the root password, if a variable names one.
+/// Returns the first line of the root password file, or `None` if `KAT_ROOT_PASSWORD_FILE` is
+/// unset.
 pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String>, Report> {
     let path = variables.get(ROOT_PASSWORD_FILE).map(|path| unquoted(path));
     let Some(path) = path.filter(|path| !path.is_empty()) else { return Ok(None) };
@@ -37,8 +38,8 @@ pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String
     })
 }
 
-/// Puts a new password in force when the file changes, as a Secret of Kubernetes does under a
-/// running pod. It never returns.
+/// Sets the new root password whenever the password file changes, as a Kubernetes Secret does under
+/// a running pod. Never returns.
 pub(super) async fn follow(
     member: &Member,
     variables: &BTreeMap<String, String>,
@@ -61,8 +62,8 @@ pub(super) async fn follow(
     }
 }
 
-/// Puts the root password in force. A migration keeps the users that it finds: older releases of
-/// etcd cannot be members with authentication.
+/// Sets the root password and enables authentication. Does neither in the compatible phase of a
+/// migration, because older etcd releases cannot be members with authentication.
 pub(super) async fn require(member: &Member, password: &str) -> Result<(), Report> {
     let reader = member.replica().reader();
     if password.trim() != password {

@@ -1,6 +1,6 @@
 //! Keeps secrets out of the log and of error messages.
 
-/// The text that stands for a secret.
+/// The text that replaces a secret in the log and in error messages.
 pub(super) const REDACTED: &str = "<redacted>";
 
 /// Flags whose values are secrets. `--discovery-user` may be `user:password`, and the token lets
@@ -8,7 +8,7 @@ pub(super) const REDACTED: &str = "<redacted>";
 const SECRET_FLAGS: &[&str] =
     &["discovery", "discovery-password", "discovery-user", "discovery-token"];
 
-/// Returns the value of a flag as the log may show it.
+/// Returns the value of a flag with its secrets redacted, for the log.
 pub(super) fn loggable(flag: &str, value: &str) -> String {
     if SECRET_FLAGS.contains(&flag) { REDACTED.to_owned() } else { without_passwords(value) }
 }

@@ -20,13 +20,13 @@ const SECONDS_OF_DAY: i64 = 24 * 3600;
 /// The paths of a certificate and of its key.
 pub(super) type Pair = (PathBuf, PathBuf);
 
-/// What a certificate is used for.
+/// The hosts, lifetime and key usage of a self-signed certificate.
 pub(super) struct Purpose<'a> {
     /// Names and addresses of the member.
     pub(super) hosts: Vec<&'a str>,
-    /// For how many years it is valid.
+    /// The certificate's lifetime, in years.
     pub(super) years: i64,
-    /// Whether the member also shows it when it connects to other members.
+    /// Whether the member also presents the certificate as a TLS client of other members.
     pub(super) is_for_clients: bool,
 }
 
@@ -66,7 +66,7 @@ fn make(purpose: &Purpose<'_>) -> Result<(String, String), FlagError> {
         date_time_ymd(date.year().into(), month, u8::try_from(date.day()).unwrap_or(1))
     };
     (params.not_before, params.not_after) = (day(begin), day(end));
-    // It is a CA, so that a client can use the file as its trusted CA.
+    // The certificate is a CA, so that a client can use the file as its trusted CA.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
         KeyUsagePurpose::DigitalSignature,

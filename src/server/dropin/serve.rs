@@ -1,4 +1,4 @@
-//! Runs an etcd: binds its ports, opens its member, serves clients, and ends like etcd.
+//! Runs the drop-in: binds its ports, opens its member, serves clients, and exits like etcd.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -29,25 +29,25 @@ use kat_upkeep::repair::Setup;
 use kat_upkeep::{Bootstrapped, FIRST_PODS, scale};
 use kat_wire::api::Listener;
 
-/// How long another member may take to take over the raft leadership.
+/// How long a stopping leader waits for the raft leadership transfer.
 const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
 
-/// How long the store may take to flush when the process ends. Open requests have had a
-/// second before, and scripts kill a process that does not end soon.
+/// How long the store may take to flush when the process exits. Open requests have already had one
+/// second, and scripts kill a process that does not exit soon.
 const FLUSH_WITHIN: Duration = Duration::from_millis(400);
 
-/// How the process has to end.
+/// The way in which the drop-in's process must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// By this signal, like etcd.
+    /// Terminate by the given signal, as etcd does.
     Signal(i32),
-    /// With the exit code 0: the member was removed from its cluster.
+    /// Exit with code 0: the member was removed from its cluster.
     Removed,
-    /// With this exit code. The last line of the log has the reason.
+    /// Exit with the given code. The last line of the log has the reason.
     Failed(u8),
 }
 
-/// Serves until the process is asked to stop.
+/// Runs the drop-in until a signal, a removal or a failure stops it, and returns how to exit.
 pub async fn serve(settings: Settings) -> Ended {
     match run(&settings).await {
         Ok(ended) => ended,
@@ -77,11 +77,11 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
     Ok(if was_removed? { Ended::Removed } else { last_signal(&stop) })
 }
 
-/// Returns the repairs for one run of a member.
+/// Creates the automatic repair state for one run of a member, from its settings.
 pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
-    // The operator has declared the others lost, and a restart would remove them again.
+    // The operator has declared the other members lost; a restart would remove them again.
     let is_forced = settings.replica.force_new_cluster;
-    // The default of the flag names no other member.
+    // The default of `--initial-cluster` names no other member.
     let names_members = settings.flags.is_given("initial-cluster") || settings.pod.is_some();
     let (setting, named_urls) = match &settings.pod {
         Some(pod) => (Repair::Replace, pod.set.other_urls(FIRST_PODS)),
@@ -103,22 +103,24 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
     Repairs::new(&settings.data_dir, owns_process, setup)
 }
 
-/// A step in the life of a member.
+/// A stage in the life of a member, which `run_member` reports to its caller.
 pub(crate) enum Stage<'a> {
-    /// Its ports are bound, and it is repaired before it opens. It may not know its ids.
+    /// The ports are bound, and the member is repaired before it opens. The field has the cluster
+    /// and member IDs, if they are known.
     Repairing(Option<Identity>),
-    /// Its ports are bound, and its store is open.
+    /// The member's ports are bound, and its store is open.
     Opened(&'a Member),
-    /// It has joined a quorum, and serves clients.
+    /// The member has joined a quorum, and serves clients.
     Serving,
-    /// It begins to stop.
+    /// The member begins to stop.
     Stopping,
-    /// It begins to stop for a repair, and will be run again.
+    /// The member begins to stop for a repair, and will be run again.
     Closing,
 }
 
-/// Runs a member until `stop`, and returns whether it was removed from its cluster before. It
-/// changes nothing that belongs to the process, so embedded members use it too.
+/// Runs a member until `stop` is cancelled. Returns `true` if the member stopped because it was
+/// removed from its cluster. It changes nothing that belongs to the process, so embedded members
+/// use it too.
 pub(crate) async fn run_member(
     settings: &Settings,
     repairs: &Repairs,
@@ -188,7 +190,8 @@ pub(crate) async fn run_member(
     outcome
 }
 
-/// Starts the tasks that a node does not have, or has in another form.
+/// Starts the background tasks that only drop-in and embedded members run, or that a KAT node runs
+/// in another form.
 fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     let (replica, transport) = (lifecycle.member.replica(), lifecycle.member.peers().clone());
     lifecycle.spawn(watch_health(replica.clone()));
@@ -216,7 +219,7 @@ async fn close(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration
     log_end(settings, "closed etcd server");
 }
 
-/// Serves clients once the cluster knows the member.
+/// Publishes the member's name and client URLs through raft, and then serves clients.
 async fn serve_clients(
     settings: &Settings,
     lifecycle: &Lifecycle,
@@ -233,7 +236,7 @@ async fn serve_clients(
                        new data directory; keep the old one";
             Kind::STORE.report("the store differs from that of other members", fix).because(why)
         })?;
-        // Not before: a member with a damaged store must neither vote nor lead.
+        // Connect only after the check: a member with a damaged store must neither vote nor lead.
         member.connect();
     }
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
@@ -254,14 +257,15 @@ async fn serve_clients(
     }
     maybe_defragment(settings, member).await;
     log_published(settings, member);
-    // A script connects as soon as it sees the line, and must not reach the standby.
+    // A script connects as soon as it sees the ready line, and must not reach the standby server.
     lifecycle.repairs.on_serving_clients();
     log_ready(&listeners);
     lifecycle.serve_clients(listeners);
     Ok(())
 }
 
-/// Defragments the store before it serves, if as much space is unused as the operator says.
+/// Defragments the store before it serves, if at least `--bootstrap-defrag-threshold-megabytes` are
+/// unused.
 async fn maybe_defragment(settings: &Settings, member: &Member) {
     let threshold = settings.flags.number("bootstrap-defrag-threshold-megabytes") << 20;
     if threshold == 0 {

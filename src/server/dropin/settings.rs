@@ -1,4 +1,4 @@
-//! [`Settings`]: what the flags of an etcd mean for the member.
+//! [`Settings`]: converts etcd's flags to the options of a member.
 //!
 //! All flags are checked here, before anything is written to disk.
 
@@ -25,39 +25,39 @@ use kat_wire::api::{self, Access, Feature, Names, TokenKind, Web, request_timeou
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The longest election timeout.
+/// The highest accepted `--election-timeout`, in milliseconds.
 const ELECTION_MILLIS_MAX: i64 = 50_000;
 
-/// The settings of a member, from checked flags.
+/// The settings of a drop-in or embedded member, from validated etcd flags.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
-    /// How the member gets its cluster, if it has no data yet.
+    /// The bootstrap flags, or `None` if the member has data or is a pod of a StatefulSet.
     pub(super) bootstrap: Option<Bootstrap>,
-    /// The StatefulSet that the members follow. It takes the place of the bootstrap.
+    /// The StatefulSet with which the cluster scales, if any. It replaces the bootstrap flags.
     pub(super) pod: Option<Pod>,
     pub(super) urls: Urls,
     pub(super) tls: TlsSettings,
-    /// The address from which this member connects to others; `None` leaves it to the system.
+    /// The source address of connections to peers; `None` leaves the choice to the system.
     pub(super) local_address: Option<IpAddr>,
     pub(super) replica: replica::Options,
     pub(super) api: api::Options,
     pub(super) upkeep: Upkeep,
-    /// Whether the store is compared with those of other members before the member connects to
-    /// them.
+    /// Whether the store's hash is compared with the peers' before the member connects to them (the
+    /// feature gate `InitialCorruptCheck`).
     pub(super) checks_at_start: bool,
     /// A warning about `--auth-token`.
     pub(super) token_warning: Option<String>,
-    /// The flags, for the log.
+    /// The parsed flags, for the log and for settings without a field here.
     pub(super) flags: Flags,
 }
 
-/// The URLs of a member.
+/// The listen URLs and advertised URLs of a member.
 #[derive(Clone, Debug)]
 pub(super) struct Urls {
     pub(super) listen_clients: Vec<ListenUrl>,
-    /// Only for HTTP. If there are any, the URLs for clients are only for gRPC.
+    /// The HTTP-only client URLs. If there are any, `listen_clients` serve only gRPC.
     pub(super) listen_http: Vec<ListenUrl>,
     pub(super) listen_peers: Vec<ListenUrl>,
     pub(super) listen_metrics: Vec<ListenUrl>,
@@ -66,7 +66,7 @@ pub(super) struct Urls {
 }
 
 impl Settings {
-    /// Checks the flags.
+    /// Validates the flags and converts them to settings.
     ///
     /// # Errors
     /// A flag is not supported, or flags contradict each other.
@@ -120,7 +120,7 @@ impl Settings {
         })
     }
 
-    /// Replaces the settings that no flag has.
+    /// Replaces the `MemberSettings`, which no etcd flag sets.
     pub(crate) fn with(mut self, settings: MemberSettings) -> Settings {
         self.upkeep.settings = settings;
         self
@@ -170,8 +170,8 @@ fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
     )))
 }
 
-/// The address from which this member connects to others, if the operator wants that to be
-/// the advertised one: the first that other machines can reach.
+/// Returns the source address for connections to peers under the feature gate `SetMemberLocalAddr`:
+/// the first advertised IP address that other machines can reach.
 fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
     if !flags.is_gate_on("SetMemberLocalAddr") {
         return None;
@@ -181,8 +181,8 @@ fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
-/// How much history automatic compaction keeps. A number without a unit is one of hours, or of
-/// revisions.
+/// Returns the history that automatic compaction keeps. A number without a unit counts hours in
+/// periodic mode, and revisions in revision mode.
 fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
     let mode = flags.text("auto-compaction-mode");
     let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
@@ -204,7 +204,7 @@ fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
     }
 }
 
-/// How often the stores of all members are compared.
+/// Returns the intervals of the periodic corruption checks, which compare the members' hashes.
 fn checks(flags: &Flags) -> Checks {
     let every = |flag: &str| Some(flags.duration(flag)).filter(|every| !every.is_zero());
     Checks {
@@ -312,7 +312,7 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     }
 }
 
-/// The feature gates, for the metrics.
+/// Returns the state of all feature gates, for the metrics.
 fn features(flags: &Flags) -> Vec<Feature> {
     let stage = |stage: Stage| match stage {
         Stage::Alpha => "ALPHA",

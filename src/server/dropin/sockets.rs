@@ -8,10 +8,10 @@ use tokio::net::{TcpListener, TcpSocket, lookup_host};
 
 use super::flag_error::FlagError;
 
-/// Connections that may wait to be accepted, if the kernel allows as many.
+/// The listen backlog: connections that may wait to be accepted. The kernel may lower it.
 const WAITING_MAX: u32 = 4096;
 
-/// Returns one spelling for all addresses that mean the same socket.
+/// Normalizes an address, so that all addresses of the same socket are equal.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         ip if ip.is_unspecified() => (Ipv6Addr::UNSPECIFIED, address.port()).into(),

@@ -2,7 +2,7 @@
 //!
 //! The records take the place of `--initial-cluster`. A record is this member's if it has the
 //! address and the port of an advertised peer URL. The other members get numbers as names, until
-//! they publish their own. Ids follow from the URLs alone, so they are those of etcd.
+//! they publish their own. IDs are derived from the URLs alone, so they equal etcd's.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::errors::{Kind, Report};
 use crate::member::NamedMembers;
 use kat_proto::endpoint::{Endpoint, Socket};
 
-/// The flags `--discovery-srv` and `--discovery-srv-name`, and this member.
+/// The settings of DNS discovery: the SRV domain, and this member's name and peer URLs.
 #[derive(Clone, Debug)]
 pub(super) struct Srv {
     domain: Domain,
@@ -24,18 +24,18 @@ pub(super) struct Srv {
     is_joining: bool,
 }
 
-/// A URL, and the address by which it is compared.
+/// A peer URL, and the resolved address by which it is compared.
 type Resolved = (Endpoint, SocketAddr);
 
 impl Srv {
-    /// Returns the flags, if they name a domain.
+    /// Reads the DNS discovery flags. Returns `None` if `--discovery-srv` is empty.
     pub(super) fn from_flags(
         flags: &Flags,
         advertised: &[String],
     ) -> Result<Option<Srv>, FlagError> {
         let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
         let initial = flags.text("initial-cluster");
-        // A file cannot tell the default from no value.
+        // In a configuration file, the default of `initial-cluster` counts as no value.
         let is_default =
             flags.is_file && find("initial-cluster").is_some_and(|it| it.default == initial);
         let has_other = flags.is_given("initial-cluster") && !initial.is_empty() && !is_default
@@ -60,7 +60,7 @@ impl Srv {
         }))
     }
 
-    /// Looks up the members.
+    /// Looks up the cluster's members in the SRV records.
     pub(super) async fn members(&self) -> Result<NamedMembers, Report> {
         self.look_up().await.map_err(|why| {
             let [secure, plain] = [true, false].map(|it| self.domain.query("etcd-server", it));
@@ -84,7 +84,7 @@ impl Srv {
             let url = record.endpoint.to_string();
             match resolve(record.endpoint).await {
                 Ok(resolved) => found.push(resolved),
-                // etcd leaves it out too, and all members must derive the same cluster id.
+                // etcd skips the record too, and all members must derive the same cluster ID.
                 Err(error) => tracing::warn!(url, %error, "failed to resolve during SRV discovery"),
             }
         }
@@ -98,8 +98,8 @@ impl Srv {
         Ok(members)
     }
 
-    /// Gives the URLs of the records to members. Those with TLS and those without are numbered
-    /// separately, as by etcd: a member may have one of each kind.
+    /// Assigns the records' URLs to member names: this member's name, or a number. As in etcd, URLs
+    /// with and without TLS are numbered separately, because a member may have one of each.
     fn named(&self, own: &[Resolved], found: &[Resolved]) -> Result<NamedMembers, String> {
         let mut members = NamedMembers::new();
         let mut missing = format!("cannot find local etcd member {:?} in SRV records", self.name);
@@ -136,7 +136,7 @@ impl Srv {
     }
 }
 
-/// Finds the address that stands for a URL: the first of IPv4, or else the first.
+/// Resolves a URL's host to its first IPv4 address, or else to its first address.
 async fn resolve(url: Endpoint) -> io::Result<Resolved> {
     let Socket::Tcp(host, port) = &url.socket else {
         return Err(io::Error::other("a unix socket has no SRV record"));

@@ -10,32 +10,32 @@ use crate::errors::{Kind, Report};
 use crate::member::SELF_SIGNED;
 use kat_wire::api::{ClientTls, Tls, TlsOptions, TlsVersion};
 
-/// TLS on the listeners for clients, and on those for peers.
+/// The TLS settings of the client listeners and of the peer listeners.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSettings {
     pub(super) client: TlsSide,
     pub(super) peer: TlsSide,
 }
 
-/// TLS on the listeners of one side.
+/// The TLS settings of either the client listeners or the peer listeners.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSide {
     /// `client` or `peer`.
     name: &'static str,
-    /// The prefix of the side's flags.
+    /// The prefix of this side's flags: empty, or `peer-`.
     prefix: &'static str,
-    /// Paths that are not given are empty.
+    /// The TLS files and policy. A path that is not given is empty.
     options: TlsOptions,
-    /// Whether the member makes a certificate if none is given.
+    /// Whether the member generates a self-signed certificate if none is given.
     is_auto: bool,
-    /// For how many years such a certificate is valid.
+    /// The lifetime of a self-signed certificate, in years.
     years: i64,
-    /// A name that the certificates of other members must have, instead of that of their host.
+    /// A name that the peers' certificates must have, instead of the host name in their URL.
     server_name: Option<String>,
 }
 
 impl TlsSettings {
-    /// Checks the flags.
+    /// Reads and validates the TLS flags. No file is read yet.
     pub(super) fn from_flags(flags: &Flags) -> Result<TlsSettings, FlagError> {
         let version = |flag: &str| TlsVersion::read(flags.text(flag)).map_err(FlagError::new);
         let oldest = version("tls-min-version")?.unwrap_or(TlsVersion::V12);
@@ -86,7 +86,7 @@ impl TlsSettings {
     }
 }
 
-/// TLS for connections to the etcd through which new members find one another.
+/// Returns the TLS options for connections to the discovery service.
 pub(super) fn for_discovery(flags: &Flags) -> TlsOptions {
     let file = |flag: &str| PathBuf::from(flags.text(flag));
     TlsOptions {
@@ -96,21 +96,21 @@ pub(super) fn for_discovery(flags: &Flags) -> TlsOptions {
     }
 }
 
-/// TLS with a certificate and its key, which may be empty, and no other demands.
+/// Returns default TLS options with a certificate and its key, whose paths may be empty.
 pub(super) fn for_client(cert_file: PathBuf, key_file: PathBuf) -> TlsOptions {
     TlsOptions { cert_file, key_file, rejection: "", ..TlsOptions::default() }
 }
 
-/// TLS with other members.
+/// The loaded TLS configurations for peer connections.
 pub(super) struct PeerTls {
-    /// For connections that they open.
+    /// The configuration for incoming peer connections.
     pub(super) server: Option<Tls>,
-    /// For connections that this member opens.
+    /// The configuration for outgoing peer connections.
     pub(super) client: Option<ClientTls>,
 }
 
 impl TlsSide {
-    /// Whether the listeners have a certificate, given or made.
+    /// Whether the listeners have a certificate, given or self-signed.
     pub(super) fn has_certificate(&self) -> bool {
         self.is_auto || !self.options.cert_file.as_os_str().is_empty()
     }
@@ -129,8 +129,8 @@ impl TlsSide {
         Ok(options.map(Tls::new).transpose().map_err(FlagError::new)?)
     }
 
-    /// Loads the certificates for both directions. This member may connect to others with TLS
-    /// although it does not listen with it.
+    /// Loads the TLS configurations for incoming and outgoing peer connections. This member may
+    /// connect to peers with TLS although it listens without TLS.
     pub(super) fn load_both(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<PeerTls, Report> {
         let options = self.prepare(data_dir, urls)?;
         let own = &self.options;
@@ -148,8 +148,8 @@ impl TlsSide {
         Ok(PeerTls { server, client: client.map_err(FlagError::new)? })
     }
 
-    /// The options with a certificate, if one of the URLs needs it. If none is given, the
-    /// member makes one, provided that the operator wants that.
+    /// Returns the TLS options with a certificate, or `None` if no listen URL uses TLS. With auto
+    /// TLS and no given certificate, generates a self-signed certificate.
     fn prepare(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<TlsOptions>, Report> {
         let mut options = self.options.clone();
         let TlsSide { name, prefix, .. } = self;
@@ -187,13 +187,14 @@ impl TlsSide {
             let suites = missing.join(",");
             tracing::warn!(suites, "these cipher suites are not supported");
         }
-        // The flags do not name a certificate that the member made.
+        // Only the given files are checked: no flag names a self-signed certificate.
         self.check_files(&self.options)?;
         tracing::info!(cert, key, "starting with {name} TLS");
         Ok(Some(options))
     }
 
-    /// Reads the files. A report names the flag and the file, and its cause has etcd's text.
+    /// Checks that the TLS files load. An error names the flag and the file, with etcd's text as
+    /// its cause.
     fn check_files(&self, options: &TlsOptions) -> Result<(), Report> {
         options.check_server_files(self.prefix).map_err(|bad| {
             let what = format!("cannot use {}", bad.files);
@@ -218,8 +219,8 @@ impl TlsSide {
     }
 }
 
-/// Names of which a certificate must have one. An empty value is a list with one empty name,
-/// which no host has: then no client is allowed.
+/// Returns the names listed in `flag`, of which a certificate must have one. An empty value is a
+/// list with one empty name, which no host has: then no client is allowed.
 fn allowed(flags: &Flags, flag: &str) -> Vec<String> {
     match flags.is_given(flag) {
         true => flags.text(flag).split(',').map(str::to_owned).collect(),

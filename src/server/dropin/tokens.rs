@@ -1,4 +1,4 @@
-//! The flag `--auth-token`: the type of tokens, and the keys of signed ones.
+//! The flag `--auth-token`: the type of auth tokens, and the keys of JWTs.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,15 +11,15 @@ use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::parse_duration;
 use kat_wire::api::{BadKeys, Jwt, TokenKind};
 
-/// For how long a signed token is valid by default.
+/// The default TTL of a JWT.
 const SIGNED_TTL: &str = "5m";
-/// For how many seconds a simple token is valid by default.
+/// The default TTL of a simple token, in seconds.
 const SIMPLE_TTL: u64 = 300;
 
-/// The options of signed tokens.
+/// The known options of `--auth-token=jwt`.
 const OPTIONS: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
 
-/// Returns the type of tokens, and a warning about it.
+/// Parses `--auth-token`, and returns the token type and a warning to log, if any.
 pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagError> {
     let given = flags.text("auth-token");
     let mut parts = given.split(',');
@@ -34,7 +34,7 @@ pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagErr
         "simple" => {
             let seconds = flags.number("auth-token-ttl").unsigned_abs();
             let ttl = Duration::from_secs(if seconds == 0 { SIMPLE_TTL } else { seconds });
-            // Test harnesses that hide lines below `warn` wait for this one.
+            // Test harnesses that hide lines below `warn` wait for this warning.
             let warning = "simple token is not cryptographically signed".to_owned();
             Ok((TokenKind::Simple(ttl), Some(warning)))
         }
@@ -59,7 +59,7 @@ fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
         let Some(path) = option(name) else { return Ok(Vec::new()) };
         let bytes = small_file::read(path, CONFIG_BYTES_MAX);
         let bytes = bytes.map_err(|why| invalid(format!("cannot read {path}: {why}")))?;
-        // The secret of an HMAC is the bytes as they are. All other keys are PEM text.
+        // An HMAC secret is the file's raw bytes. All other keys are PEM text.
         let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
         Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
     };

@@ -13,7 +13,7 @@ use kat_proto::endpoint::{Endpoint, Socket};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ListenUrl {
     pub(super) endpoint: Endpoint,
-    /// Where the endpoint listens.
+    /// The socket address or path to bind.
     pub(super) address: Address,
 }
 
@@ -25,7 +25,7 @@ pub(super) enum Address {
 }
 
 impl Address {
-    /// Tells whether two addresses mean the same socket.
+    /// Returns whether two addresses mean the same socket.
     pub(super) fn is_same(&self, other: &Address) -> bool {
         match (self, other) {
             (Address::Tcp(one), Address::Tcp(other)) => canonical(*one) == canonical(*other),
@@ -73,8 +73,8 @@ pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
     some.len() == others.len() && (sorted(some) == sorted(others) || resolve_alike())
 }
 
-/// Returns the addresses that stand for a URL in a comparison, as URLs: the first one of its host,
-/// and the first one of IPv4.
+/// Resolves a URL for comparison: returns it with the host's first address, and with the host's
+/// first IPv4 address.
 pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
     let Ok(endpoint) = parse(url) else { return Ok(Vec::new()) };
     let Socket::Tcp(host, port) = &endpoint.socket else { return Ok(vec![endpoint]) };
@@ -90,8 +90,8 @@ pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
     Ok(chosen.into_iter().flatten().map(place).collect())
 }
 
-/// Returns the URL of an endpoint in any form that etcd's client takes. One without a scheme has
-/// TLS if the client has TLS settings. A user and a path are ignored.
+/// Normalizes an endpoint, in any form that etcd's client accepts, to a URL. An endpoint without a
+/// scheme gets `https` if `has_tls`. A user and a path are ignored.
 pub(super) fn client_url(endpoint: &str, has_tls: bool) -> String {
     if let Ok(url) = Endpoint::parse(endpoint) {
         return url.to_string();
@@ -107,8 +107,8 @@ pub(super) fn authority(rest: &str) -> &str {
     authority.rsplit('@').next().unwrap_or_default()
 }
 
-/// Writes the schemes in a list of URLs in lower case. etcd does so before it derives ids from
-/// them. A part of the list may have the form `name=url`.
+/// Lowercases the schemes in a list of URLs, as etcd does before it derives IDs from the URLs. An
+/// item of the list may have the form `name=url`.
 pub(super) fn with_lower_case_schemes(list: &str) -> String {
     let lower = |part: &str| {
         let end = part.find("://").unwrap_or(0);

@@ -46,7 +46,8 @@ fn check_gates(gates: &str) -> Result<(), FlagError> {
     Ok(())
 }
 
-/// Parses a boolean. Unit files use all of these forms.
+/// Parses a boolean in the forms that etcd's flags accept, such as `1`, `t` or `True`. Unit files
+/// use all of them.
 pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

@@ -1,7 +1,7 @@
 //! Adds a pod to a cluster whose migration from etcd is not finished, through etcd's client API.
 //!
-//! Stock etcd may lead, and takes no claim. Bitnami's chart 8 needs this in every takeover: a hook
-//! of the old pod removes its member.
+//! The leader may be stock etcd, which does not accept kat's request for a member ID (a claim).
+//! Bitnami's chart 8 needs this module in every takeover: a hook of the old pod removes its member.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ use kat_wire::transport::{Program, check_stock_version};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Makes one attempt to join these members, as a learner unless an operator has added the pod.
+/// Makes one attempt to join a cluster in the compatible phase, as a learner unless an operator has
+/// added the pod. The inner error is the reason to wait and retry.
 pub(super) async fn join(
     settings: &Settings,
     set: &StatefulSet,
@@ -60,7 +61,8 @@ fn check_versions(members: &[(&pb::Member, Program)], is_auth_on: bool) -> Resul
     Ok(())
 }
 
-/// Connects to the first of these URLs that answers, and tells whether it has authentication.
+/// Connects to the first client URL that responds. Returns the connection and whether
+/// authentication is enabled, or the last gRPC error.
 async fn log_in(
     settings: &Settings,
     urls: impl Iterator<Item = &String>,

@@ -1,4 +1,5 @@
-//! [`Api`]: reads a StatefulSet and its claims from Kubernetes, with the pod's service account.
+//! [`Api`]: reads a StatefulSet and its volume claims from Kubernetes, as the pod's service
+//! account.
 
 use std::path::Path;
 use std::sync::Once;
@@ -17,27 +18,28 @@ use kat_upkeep::{Kubernetes, Unread};
 use kat_wire::net::outside::{Failure, Outside};
 use kat_wire::net::proxy::Proxies;
 
-/// The directory in which the kubelet keeps the token, the CA and the namespace.
+/// The directory in which the kubelet keeps the service account's token, CA and namespace.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-/// The part of a refusal that is reported.
+/// The maximum number of characters that are reported from an error message of the Kubernetes API.
 const MESSAGE_CHARS_MAX: usize = 300;
-/// The longest pause that the API gets: a pod that stops has little time for its decision.
+/// The longest `Retry-After` that is honoured: a stopping pod has little time for its decision.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// A client for one StatefulSet. It uses no proxy: the API has an address of the cluster.
+/// A Kubernetes API client for one StatefulSet. It uses no proxy, because the API server has a
+/// cluster-internal address.
 pub(super) struct Api {
     client: Outside,
-    /// The host and the port of the API.
+    /// The API server's `host:port`.
     server: String,
     namespace: String,
     name: String,
-    /// The StatefulSet as of the last answer.
+    /// The StatefulSet as of the last successful response.
     last: Mutex<Declared>,
-    /// The end of a pause that the API has asked for.
+    /// The end of the API server's `Retry-After` period. No request is sent before then.
     not_before: Mutex<Option<Instant>>,
-    /// Limits the warning about claims that may not be read.
+    /// Ensures that the warning about unreadable volume claims is logged only once.
     warning: Once,
 }
 
@@ -45,12 +47,13 @@ pub(super) struct Api {
 struct Declared {
     replicas: usize,
     uid: String,
-    /// The names of the templates of its claims.
+    /// The names of the StatefulSet's volume claim templates.
     claims: Vec<String>,
 }
 
 impl Api {
-    /// Prepares the client from the variables and the files that every pod has.
+    /// Creates a client for the StatefulSet `name`, from the variables and files that every pod
+    /// has.
     pub(super) fn of_pod(name: &str) -> Result<Api, String> {
         if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
             return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
@@ -75,13 +78,14 @@ impl Api {
         self.last.lock().uid.clone()
     }
 
-    /// Reads an object of the namespace. Without a resource version, no cache answers.
+    /// Reads an object in the pod's namespace. The request has no resource version, so the API
+    /// server does not respond from its cache.
     async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), Unread> {
         let Api { server, namespace, .. } = self;
         if self.not_before.lock().is_some_and(|end| Instant::now() < end) {
             return Err(Unread::Silent("the API has asked for a pause (Retry-After)".to_owned()));
         }
-        // The kubelet renews the token.
+        // The token is read for each request, because the kubelet renews it.
         let token = read("token").map_err(Unread::Silent)?;
         let request =
             Request::get(format!("https://{server}/{group}/namespaces/{namespace}/{object}"))
@@ -135,7 +139,7 @@ impl Kubernetes for Api {
     }
 }
 
-/// Returns the pause that a response asks for.
+/// Returns the `Retry-After` of a response, capped at `PAUSE_MAX`.
 fn pause(headers: &axum::http::HeaderMap) -> Option<Duration> {
     let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(PAUSE_MAX.min(Duration::from_secs(seconds)))

@@ -1,9 +1,9 @@
 //! The drop-in as a pod of a StatefulSet. `kat_upkeep::scale` has the procedures.
 //!
-//! - `variables.rs`: the variables that turn it on, and those that commands in the pod use.
-//! - `kubernetes.rs`: reads the StatefulSet and its claims from Kubernetes' API.
-//! - `start.rs`: bootstraps or joins, with `restore.rs` for a restored cluster and
-//!   `compatible.rs` for one whose migration from etcd is not finished.
+//! - `variables.rs`: the variables that turn this mode on, and those for commands in the pod.
+//! - `kubernetes.rs`: reads the StatefulSet and its volume claims from the Kubernetes API.
+//! - `start.rs`: bootstraps or joins, with `restore.rs` for a restored cluster and `compatible.rs`
+//!   for a cluster whose migration from etcd is not finished.
 
 mod compatible;
 mod kubernetes;

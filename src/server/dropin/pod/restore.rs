@@ -1,10 +1,10 @@
 //! Bootstraps the cluster of a StatefulSet from its archive or from a snapshot, at most once.
 //!
-//! No volume of a member may remember an earlier restore, so the source does:
+//! All volumes may be lost after a restore, so the restore's source records that it was used:
 //!
-//! - The id of the new cluster follows from the StatefulSet's UID and the wanted point of the
-//!   archive, and names the timeline that it writes.
-//! - A file beside a snapshot gets that UID. An uploaded snapshot is deleted.
+//! - The new cluster's ID is derived from the StatefulSet's UID and the requested point of the
+//!   archive, and is part of the name of the timeline that the cluster writes.
+//! - A file beside a snapshot records that UID. An uploaded snapshot is deleted.
 
 use std::fs::{self, File};
 use std::io::Seek as _;
@@ -22,7 +22,8 @@ use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
 use kat_proto::paths::with_suffix;
 use kat_upkeep::Wait;
 
-/// Creates the only member of a new cluster, unless its snapshot is yet to come.
+/// Restores the only member of a new cluster. The inner error means that the pod must wait for a
+/// snapshot to be uploaded.
 pub(super) async fn create(
     settings: &Settings,
     pod: &Pod,
@@ -76,7 +77,8 @@ async fn from_file(
     Ok(())
 }
 
-/// Verifies a snapshot, and returns its revision. The upload has decided about a missing hash.
+/// Verifies a snapshot, and returns its revision. An uploaded snapshot may lack the hash, because
+/// the upload command has already decided to accept it.
 fn check(path: &Path, is_upload: bool) -> Result<i64, Report> {
     let bad = |why: &dyn std::fmt::Display| {
         let fix = "name an uncompressed file of `snapshot save`; or use KAT_RESTORE=- (the chart's \

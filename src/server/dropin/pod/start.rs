@@ -1,4 +1,4 @@
-//! Gives a pod without a member the ids with which it begins.
+//! Determines the cluster ID and member ID with which a pod without a member starts.
 
 use super::variables::Pod;
 use super::{compatible, restore};
@@ -11,8 +11,9 @@ use kat_upkeep::scale::{self, Beginning};
 use kat_upkeep::{Network, Wait};
 use kat_wire::api::Transport;
 
-/// Waits until the pod may begin, and answers on the sockets meanwhile. Returns `None` if its data
-/// directory has a member by then. The caller holds the lock of the directory.
+/// Waits until the pod may bootstrap or join, and serves the standby endpoints on `sockets`
+/// meanwhile. Returns `None` if the data directory has a member by then. The caller holds the
+/// directory's lock.
 pub(crate) async fn origin(
     settings: &Settings,
     pod: &Pod,
@@ -41,7 +42,8 @@ pub(crate) async fn origin(
                     Err(wait) => scale::pause(set, network, wait).await,
                 },
                 None => {
-                    // A cluster never gets the ids of an earlier one with the same pods.
+                    // A random token gives the cluster other IDs than an earlier one with these
+                    // pods.
                     let token = getrandom::u64().expect("the system has random numbers");
                     let urls = set.urls(set.own);
                     return Ok(Some(Origin::alone(&settings.name, urls, &token.to_string())));
@@ -51,8 +53,9 @@ pub(crate) async fn origin(
     }
 }
 
-/// Tells whether the takeover of a pod has to wait, and why. Silent members may run a version that
-/// cannot mix with kat, and a roll-out would go on to stop them.
+/// Checks whether a pod may take over etcd's data now; the inner error is the reason to wait.
+/// Unresponsive members may run a version that cannot mix with kat, and a roll-out would go on to
+/// stop them.
 pub(crate) async fn check_takeover(
     pod: &Pod,
     plan: &Plan,
@@ -62,7 +65,8 @@ pub(crate) async fn check_takeover(
     Ok(scale::check_takeover(&pod.set, transport, &silent).await)
 }
 
-/// Handles the refusal of a start: it records a removal, or adds the steps in Kubernetes.
+/// Handles a refused start: records that the member was removed, or adds advice for Kubernetes to
+/// the error.
 pub(crate) fn on_refused(repairs: &Repairs, report: Report) -> Report {
     let report = scale::on_refused(repairs, report);
     let steps = if report.is(Kind::TAKEOVER) {

@@ -1,4 +1,4 @@
-//! [`Pod`]: the variables of a member in a StatefulSet.
+//! [`Pod`]: the settings of a member in a StatefulSet, read from environment variables.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use kat_upkeep::StatefulSet;
 
 type Variables = BTreeMap<String, String>;
 
-/// The settings of a member that follows a StatefulSet.
+/// The settings of a member whose cluster scales with a StatefulSet.
 #[derive(Clone)]
 pub(crate) struct Pod {
     pub(crate) set: Arc<StatefulSet>,
@@ -25,14 +25,14 @@ pub(crate) struct Pod {
     pub(super) restore: Option<Restore>,
 }
 
-/// The state that a new cluster restores.
+/// The source from which a new cluster is restored: the value of `KAT_RESTORE`.
 #[derive(Clone)]
 pub(super) enum Restore {
-    /// A state of the archive, and the text that names it.
+    /// A point in the archive, and the text of `KAT_RESTORE` that names the point.
     Archive(Wanted, String),
     /// A snapshot on a volume.
     File(PathBuf),
-    /// A snapshot that `kat-agent snapshot restore` brings to [`UPLOAD`].
+    /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOAD`].
     Upload,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Debug for Pod {
 }
 
 impl Pod {
-    /// Reads the variables of the member with this name and these peer URLs.
+    /// Reads the StatefulSet settings of a member. Returns `None` without `KAT_STATEFULSET`.
     pub(crate) fn from_variables(
         variables: &Variables,
         settings: &MemberSettings,
@@ -79,7 +79,8 @@ impl Pod {
     }
 }
 
-/// Returns etcdctl's variables for the member of the pod that has this environment.
+/// Returns the etcdctl options, by flag name, that connect to the member of the pod with this
+/// environment. The list is empty outside a pod.
 ///
 /// # Errors
 /// The root password cannot be read.
@@ -100,7 +101,7 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
     Ok([("endpoints", url.to_owned())].into_iter().chain(files).chain(user).collect())
 }
 
-/// Returns the file for which the pod with this environment waits; `None` outside a pod.
+/// Returns the path at which a pod expects an uploaded snapshot; `None` outside a pod.
 ///
 /// # Errors
 /// The pod does not wait for a snapshot, and this is no dry run.
@@ -127,8 +128,9 @@ pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<P
     Ok(path)
 }
 
-/// Returns the files with which a member is a client of its own cluster. `--trusted-ca-file` also
-/// demands certificates of clients, so without it the CA is where Kubernetes' Secrets have it.
+/// Returns the TLS files with which a member is a client of its own cluster. `--trusted-ca-file`
+/// also makes client certificates mandatory, so it may be unset; the CA is then `ca.crt` beside the
+/// certificate, as in Kubernetes Secrets.
 pub(super) fn client_files<'a>(flag: impl Fn(&str) -> &'a str) -> TlsFiles {
     let path = |name| Some(flag(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let beside = path("cert-file").map(|it| it.with_file_name("ca.crt")).filter(|it| it.exists());
@@ -140,7 +142,7 @@ fn value<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
     variables.get(name).map(|text| unquoted(text)).filter(|text| !text.is_empty())
 }
 
-/// Reads `latest`, a time or a revision, and perhaps `in TIMELINE`.
+/// Parses a restore point: `latest`, a time or a revision, optionally followed by `in TIMELINE`.
 fn wanted(text: &str) -> Result<Wanted, String> {
     let (point, timeline) = text.split_once(" in ").map_or((text, None), |it| (it.0, Some(it.1)));
     let is_latest = point.trim().eq_ignore_ascii_case("latest");

@@ -55,7 +55,7 @@ fn known(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static s
     BOTH.iter().chain(if proxy == "gateway" { GATEWAY } else { GRPC })
 }
 
-/// The page that `--help` prints for a proxy.
+/// Returns the text that `--help` prints for a proxy.
 pub(super) fn help(proxy: &str) -> String {
     let flags = known(proxy).map(|(name, value)| format!("  --{name} '{value}'\n"));
     let mut page = format!("Usage:\n  etcd {proxy} start [flags]\n\nFlags:\n");
@@ -64,12 +64,12 @@ pub(super) fn help(proxy: &str) -> String {
     page
 }
 
-/// The values by flag, with the defaults.
+/// The values of a proxy's flags by name, including defaults.
 #[derive(Debug)]
 pub(super) struct ProxyFlags(BTreeMap<&'static str, String>);
 
 impl ProxyFlags {
-    /// Parses the arguments behind the name of the proxy.
+    /// Parses the arguments after the name of the proxy.
     pub(super) fn parse(proxy: &str, arguments: &[String]) -> Result<ProxyFlags, FlagError> {
         let defaults = known(proxy).map(|(name, value)| (*name, (*value).to_owned()));
         let mut flags = ProxyFlags(defaults.collect());
@@ -101,7 +101,7 @@ impl ProxyFlags {
         Err(FlagError::new(format!("usage: etcd {proxy} start [flags]")))
     }
 
-    /// The value of a flag; one that this proxy does not have is empty.
+    /// Returns the value of a flag, or the empty string if this proxy has no such flag.
     pub(super) fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
@@ -112,13 +112,13 @@ impl ProxyFlags {
         all.any(|(flag, default)| *flag == name && *default == self.text(name))
     }
 
-    /// The parts of a list.
+    /// Returns the non-empty items of a comma-separated flag.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let parts = self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty());
         parts.map(str::to_owned).collect()
     }
 
-    /// A duration.
+    /// Parses the value of a duration flag.
     pub(super) fn duration(&self, name: &str) -> Result<Duration, FlagError> {
         let value = self.text(name);
         let invalid =
@@ -126,7 +126,7 @@ impl ProxyFlags {
         parse_duration(value).ok_or_else(invalid)
     }
 
-    /// A path; `None` if it is not given.
+    /// Returns the value of a path flag, or `None` if it is empty.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
     }
@@ -142,7 +142,7 @@ impl ProxyFlags {
         set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()
     }
 
-    /// Whether SRV records for endpoints without TLS count.
+    /// Whether SRV records of endpoints without TLS are used (`--insecure-discovery`).
     pub(super) fn accepts_insecure_records(&self) -> bool {
         boolean(self.text(INSECURE_DISCOVERY)) == Some(true)
     }

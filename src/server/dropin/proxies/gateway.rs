@@ -1,4 +1,4 @@
-//! `etcd gateway`: forwards TCP connections to the endpoints in turn, whatever they carry.
+//! `etcd gateway`: forwards TCP connections to the endpoints round-robin, without reading them.
 //!
 //! Endpoints from SRV records are used by priority, and share connections by weight. Members that
 //! cannot serve come last, and their connections are closed once another member can replace them.
@@ -30,7 +30,7 @@ use kat_wire::net::forwarder::{Backends, State};
 /// The pause after an error of `accept`: usually no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The endpoints, as `host:port`.
+/// The members to which the gateway forwards connections, and the round-robin position.
 struct Endpoints {
     all: Vec<Endpoint>,
     next: AtomicUsize,
@@ -119,8 +119,9 @@ impl Endpoints {
         copied.transpose().map(drop)
     }
 
-    /// Orders the endpoints for the next connection. Those that are down come last, before them
-    /// those that failed lately, and within a priority those without a weight.
+    /// Orders the endpoints for the next connection: by priority, and within a priority the
+    /// weighted endpoints first. Endpoints that failed recently follow, and those that are down
+    /// come last.
     fn next_order(&self, state: impl Fn(&Endpoint) -> Option<State>) -> Vec<&Endpoint> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let rank = |it: &Endpoint| {
@@ -139,8 +140,8 @@ impl Endpoints {
         order
     }
 
-    /// Connects to the next endpoint that accepts it. The token is cancelled when the connection
-    /// must leave that endpoint.
+    /// Connects to the first endpoint, in order, that accepts the connection. The returned token is
+    /// cancelled when the connection must be closed so that the client moves to another endpoint.
     async fn connect(&self, backends: &Backends) -> io::Result<(TcpStream, CancellationToken)> {
         let known = backends.ranked().await;
         let backend = |endpoint: &Endpoint| known.iter().find(|it| it.url == endpoint.url);
@@ -181,7 +182,7 @@ impl Endpoint {
         Ok(Endpoint { priority: record.priority, weight: record.weight, ..endpoint })
     }
 
-    /// Parses `host:port`, or a URL of which only that and the scheme count.
+    /// Parses `host:port`, or a URL of which only the scheme, host and port are used.
     fn parse(url: &str) -> Result<Endpoint, FlagError> {
         let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
         let (host, port) = host_and_port(address)
@@ -204,7 +205,7 @@ impl Endpoint {
 mod tests {
     use super::*;
 
-    /// Endpoints with these priorities and weights. Their ports count from 0.
+    /// Creates endpoints with the given priorities and weights. Their ports count from 0.
     fn endpoints(records: &[(u16, u16)]) -> Endpoints {
         let endpoint = |(port, &(priority, weight)): (usize, &(u16, u16))| Endpoint {
             priority,

@@ -15,7 +15,7 @@ use kat_wire::api::{
     TlsVersion, Upstream, common_name, serve_proxy_as,
 };
 
-/// A proxy that listens.
+/// A gRPC proxy whose port is bound.
 pub(super) struct Proxy {
     listener: Listener,
     upstream: Upstream,
@@ -34,7 +34,7 @@ impl Proxy {
 pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
     let advertised = advertised(flags)?;
     if let Some(cert) = flags.path("cert") {
-        // The members would take the proxy's name for the user of every call.
+        // The members would treat the certificate's Common Name as the user of every call.
         let name = common_name(&cert).map_err(FlagError::new)?;
         if !name.is_empty() {
             let cert = cert.display();
@@ -69,7 +69,8 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
     Ok(Proxy { listener: Listener::from(listener).with(config), upstream, advertised })
 }
 
-/// What the proxy lists as members; `None` for the real ones.
+/// Returns the URL and registry that the proxy reports as its member list, or `None` if it reports
+/// the real members.
 fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
     let [url, prefix, ttl] =
         ["advertise-client-url", "resolver-prefix", "resolver-ttl"].map(|flag| flags.text(flag));
@@ -88,7 +89,7 @@ fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
     Ok((!url.is_empty()).then(|| Advertised::new(url, registry)))
 }
 
-/// TLS with the members.
+/// Returns the TLS options for connections to the members.
 fn members(flags: &ProxyFlags) -> TlsOptions {
     let file = |flag: &str| flags.path(flag).unwrap_or_default();
     TlsOptions {
@@ -98,7 +99,7 @@ fn members(flags: &ProxyFlags) -> TlsOptions {
     }
 }
 
-/// TLS with the clients, if the proxy has a certificate for them.
+/// Returns the TLS options of the client listener, or `None` without `--cert-file`.
 fn clients(flags: &ProxyFlags) -> Result<Option<TlsOptions>, BadTls> {
     let Some(cert) = flags.path("cert-file") else { return Ok(None) };
     let suites = flags.list("listen-cipher-suites");

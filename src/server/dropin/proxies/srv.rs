@@ -1,7 +1,7 @@
 //! Finds the endpoints of a proxy in DNS SRV records.
 //!
-//! The records are read once, at the start. Without `--insecure-discovery`, only those for TLS
-//! count, and only if they accept a connection. If none is left, `--endpoints` applies.
+//! The records are read once, at startup. Without `--insecure-discovery`, only TLS endpoints that
+//! accept a connection are used. If none is left, `--endpoints` applies.
 
 use std::time::Duration;
 

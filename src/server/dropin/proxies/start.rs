@@ -1,4 +1,4 @@
-//! Starts the proxy that the first argument asks for, and stops it on a signal.
+//! Starts the proxy that the first argument names, and stops it on a signal.
 
 use std::convert::Infallible;
 
@@ -13,12 +13,12 @@ use crate::log::{self, Form, Output};
 use crate::process::{SecondSignal, Stop, notify};
 use kat_core::tasks::boxed;
 
-/// Whether the first argument asks for a proxy.
+/// Whether the first argument is `gateway` or `grpc-proxy`.
 pub fn is_proxy(arguments: &[String]) -> bool {
     arguments.first().is_some_and(|word| ["gateway", "grpc-proxy"].contains(&word.as_str()))
 }
 
-/// The help of the proxy that the first argument names, if it is asked for.
+/// Returns the help text of the proxy that the first argument names, if the arguments request help.
 pub fn proxy_help(arguments: &[String]) -> Option<String> {
     let (proxy, rest) = arguments.split_first()?;
     let asks = rest.iter().any(|word| ["--help", "-h", "help"].contains(&word.as_str()));
