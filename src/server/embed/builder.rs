@@ -1,7 +1,7 @@
 //! [`Builder`]: the options of a replicated member.
 //!
-//! Most options set flags of `kat-agent etcd`, so both derive the same ids, make the same checks
-//! and have the same defaults.
+//! Most options set flags of `kat-agent etcd`, so an embedded member and the drop-in derive the
+//! same IDs, make the same checks and have the same defaults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::errors::{Failure, Report};
 const PROCESS_FLAGS: [&str; 6] =
     ["log", "enable-log-rotation", "config-file", "version", "help", "memory-mlock"];
 
-/// The options of a member; [`Server::builder`] returns it.
+/// The options of an embedded, replicated member; [`Server::builder`] returns it.
 ///
 /// Without further options the member is a cluster of its own, on `localhost` and etcd's ports
 /// 2379 and 2380.
@@ -26,7 +26,7 @@ const PROCESS_FLAGS: [&str; 6] =
 #[must_use = "a builder starts nothing before `start`"]
 pub struct Builder {
     flags: BTreeMap<String, String>,
-    /// The first path that no flag can hold.
+    /// The first path that is not UTF-8, which no flag can hold. `start` reports it as an error.
     invalid_path: Option<PathBuf>,
     given: Given,
     stateful_set: Option<String>,
@@ -47,7 +47,7 @@ impl Tls {
         Tls { cert_file: cert_file.into(), key_file: key_file.into(), ca_file: None }
     }
 
-    /// Requires a certificate of one of the CAs in this file from the other side.
+    /// Requires the remote side to present a certificate issued by one of the CAs in `ca_file`.
     pub fn trusted_ca(self, ca_file: impl Into<PathBuf>) -> Tls {
         Tls { ca_file: Some(ca_file.into()), ..self }
     }
@@ -76,19 +76,20 @@ impl Builder {
         self.etcd_flag("initial-advertise-peer-urls", list(urls))
     }
 
-    /// Sets the addresses to listen on for clients, such as `https://0.0.0.0:2379`. A client URL
-    /// with a host name needs it.
+    /// Sets the addresses to listen on for clients, such as `https://0.0.0.0:2379`. They are
+    /// required if a client URL has a host name.
     pub fn listen_client_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
         self.etcd_flag("listen-client-urls", list(urls))
     }
 
-    /// Sets the addresses to listen on for other members. A peer URL with a host name needs it.
+    /// Sets the addresses to listen on for other members. They are required if a peer URL has a
+    /// host name.
     pub fn listen_peer_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
         self.etcd_flag("listen-peer-urls", list(urls))
     }
 
-    /// Bootstraps a new cluster of these members, each a name and a peer URL, this one included.
-    /// All of them get the same list. A member that has data ignores it.
+    /// Bootstraps a new cluster of `members`: pairs of a name and a peer URL, including this
+    /// member. All members need the same list. A member that has data ignores the list.
     pub fn initial_cluster(
         self,
         members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
@@ -98,8 +99,8 @@ impl Builder {
         self.etcd_flag("initial-cluster", list(pairs)).etcd_flag("initial-cluster-state", "new")
     }
 
-    /// Joins a running cluster of these members, this one included. `member_add` of an etcd client
-    /// must have added its peer URLs. A member that has data ignores the list.
+    /// Joins a running cluster of `members`, including this member. An etcd client must have added
+    /// this member's peer URLs with `member_add`. A member that has data ignores the list.
     pub fn existing_cluster(
         self,
         members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
@@ -107,7 +108,7 @@ impl Builder {
         self.initial_cluster(members).etcd_flag("initial-cluster-state", "existing")
     }
 
-    /// Sets a word that distinguishes a new cluster from earlier ones with the same URLs.
+    /// Sets the token that distinguishes a new cluster from earlier clusters with the same URLs.
     pub fn cluster_token(self, token: impl Into<String>) -> Builder {
         self.etcd_flag("initial-cluster-token", token)
     }
@@ -122,46 +123,50 @@ impl Builder {
         self.tls("peer-", tls)
     }
 
-    /// Sets the size at which the store refuses writes on its client URLs; 2 GiB by default.
+    /// Sets the store size, in bytes, at which writes on the client URLs are refused; 2 GiB by
+    /// default.
     pub fn quota_bytes(self, bytes: u64) -> Builder {
         self.etcd_flag("quota-backend-bytes", bytes.to_string())
     }
 
-    /// Compacts revisions that are older than this; none by default.
+    /// Automatically compacts revisions that are older than `period`. By default nothing is
+    /// compacted.
     pub fn keep_history(self, period: Duration) -> Builder {
         self.etcd_flag("auto-compaction-retention", format!("{}ms", period.as_millis()))
     }
 
-    /// Sets the damage that the member repairs by itself; [`Repair::Store`] by default.
+    /// Sets the kinds of damage that the member repairs automatically; [`Repair::Store`] by
+    /// default.
     pub fn repair(mut self, repair: Repair) -> Builder {
         self.given.repair = repair;
         self
     }
 
-    /// Makes the members follow `replicas` of the StatefulSet with this name, in place of an
-    /// initial cluster. The member needs the name of its pod, and a peer URL whose host begins with
-    /// it. This implies [`Repair::Replace`]. Without data, [`Builder::start`] waits until the
-    /// member may bootstrap or join. Above the size, a stop waits for the member's removal.
+    /// Scales the cluster with `replicas` of the StatefulSet `name`, in place of an initial
+    /// cluster. The member needs the name of its pod, and a peer URL whose host begins with that
+    /// name. This implies [`Repair::Replace`]. Without data, [`Builder::start`] waits until the
+    /// member may bootstrap or join. If a scale-down drops the pod, a stop waits for the member's
+    /// removal.
     pub fn stateful_set(mut self, name: impl Into<String>) -> Builder {
         self.stateful_set = Some(name.into());
         self
     }
 
-    /// Sets the sizes above which prefixes take no new keys, such as `/events/=500MiB,auto`; none
-    /// by default. All members should have the same.
+    /// Sets the sizes above which key prefixes accept no new keys, such as `/events/=500MiB,auto`;
+    /// none by default. All members should have the same quotas.
     pub fn prefix_quotas(mut self, quotas: impl Into<String>) -> Builder {
         self.given.prefix_quotas = quotas.into();
         self
     }
 
-    /// Sets the memory of the whole process, to which caches and queues are scaled; by default the
-    /// limit of its cgroup. It counts for all members in the process.
+    /// Sets the memory limit of the whole process, in bytes, to which caches and queues are scaled;
+    /// by default the limit of its cgroup. The limit is shared by all members in the process.
     pub fn memory_limit(mut self, bytes: u64) -> Builder {
         self.given.memory_bytes = bytes;
         self
     }
 
-    /// Sets the archive of all changes; none by default.
+    /// Sets the archive, a continuous backup of all changes; none by default.
     pub fn archive(mut self, archive: Archive) -> Builder {
         self.given.archive = Some(archive);
         self
@@ -174,10 +179,10 @@ impl Builder {
         self
     }
 
-    /// Binds the ports, and opens or creates the member. It does not wait for a quorum:
-    /// [`Server::ready`] does. It must be called inside a tokio runtime, which then runs some of
-    /// the member's tasks. A damaged member that may be repaired returns before its repair, whose
-    /// result is that of [`Server::ready`].
+    /// Binds the ports, and opens or creates the member. Does not wait for a quorum:
+    /// [`Server::ready`] does. Must be called inside a tokio runtime, which then runs some of the
+    /// member's tasks. If the member is damaged and may be repaired, this returns before the
+    /// repair, and [`Server::ready`] returns the repair's result.
     ///
     /// # Errors
     /// An option is invalid, a port is taken, the data directory is damaged or in use, or the

@@ -1,7 +1,8 @@
 //! Closes an embedded member, so that the same process can open its directory again.
 //!
-//! A dropped member stops in the background, and its last calls may hold its engines a little
-//! longer. The next start waits for both, and refuses only a member that its program still owns.
+//! A dropped member stops in the background, and its last calls may keep its storage engines open a
+//! little longer. The next start waits for both, and fails only if the host program still holds the
+//! member's handle.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 use kat_state::Scope;
 
-/// How long the host's sessions may take to revoke their leases.
+/// How long the host program's sessions may take to revoke their leases.
 const REVOKE_WITHIN: Duration = Duration::from_secs(1);
 /// How long a start waits for the stop of a dropped member.
 const STOP_WITHIN: Duration = Duration::from_secs(20);
@@ -29,19 +30,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 static CLAIMS: Mutex<Vec<Weak<Claim>>> = Mutex::new(Vec::new());
 
-/// A directory that a member of this process uses. The task of the member holds it.
+/// A reservation of a data directory by an embedded member of this process. The member's task holds
+/// the reservation.
 pub(super) struct Claim {
     data_dir: PathBuf,
-    /// Cancelled when the program has given up the member's handle.
+    /// Cancelled when the host program has dropped or stopped the member's handle.
     pub(super) dropped: CancellationToken,
     /// Cancelled when the member is to stop.
     pub(super) stop: CancellationToken,
-    /// The watches and sessions of the program.
+    /// The host program's watches and sessions, which end before the member stops.
     pub(super) scope: Scope,
 }
 
 impl Claim {
-    /// Stops a dropped member of the directory, and waits until its engines are closed.
+    /// Reserves a data directory. First stops any dropped member that still uses the directory, and
+    /// waits until its storage engines are closed.
     pub(super) async fn take(data_dir: &Path) -> Result<Arc<Claim>, Report> {
         let real = data_dir.canonicalize().ok();
         let has_left = || {
@@ -51,7 +54,7 @@ impl Claim {
             same.inspect(|it| it.stop.cancel()).count() == 0
         };
         poll(STOP_WITHIN, has_left).await;
-        // `kat-agent etcd` would wait for the directory, as etcd does.
+        // Fail at once if the directory is locked; `kat-agent etcd` would wait, as etcd does.
         Lock::check_free(data_dir)?;
         if !poll(CLOSE_WITHIN, || !has_open_engine(data_dir)).await {
             return Err(engine_failure(&Damage::Locked(data_dir.display().to_string())));
@@ -65,14 +68,15 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Returns when the member is to stop, and the program's leaders have resigned.
+    /// Waits until the member is to stop, and then until the host program's sessions have revoked
+    /// their leases, which resigns their elections.
     pub(super) async fn await_stop(&self) {
         self.stop.cancelled().await;
         timeout(REVOKE_WITHIN, self.scope.end()).await.ok();
     }
 }
 
-/// Each engine locks its own directory.
+/// Returns whether a storage engine of the member is open. Each engine locks its own directory.
 fn has_open_engine(data_dir: &Path) -> bool {
     let entries = fs::read_dir(data_dir.join(MEMBER)).into_iter().flatten().flatten();
     let directories = entries.map(|it| it.path()).filter(|it| it.is_dir());

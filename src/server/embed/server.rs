@@ -20,18 +20,18 @@ use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::Place;
 use kat_wire::api::HostLink;
 
-/// A running member. Dropping it stops the member in the background; [`Server::stop`] waits for
-/// that.
+/// A running embedded member. Dropping it stops the member in the background; [`Server::stop`]
+/// waits for the stop.
 pub struct Server {
     channel: Channel,
     scope: Scope,
-    /// Set from the start on. A repair may change the id of the member.
+    /// The cluster and member IDs, set once `start` returns. A repair may change the member ID.
     identity: watch::Receiver<Option<Identity>>,
     phase: watch::Receiver<Phase>,
     stop: DropGuard,
 }
 
-/// The ways from the task of the member to its [`Server`].
+/// The channels from the member's task to its [`Server`] handle.
 struct Outlets {
     link: HostLink,
     ids: watch::Sender<Option<Identity>>,
@@ -46,7 +46,7 @@ enum Phase {
 }
 
 impl Server {
-    /// Returns the options of a member with this name and data directory. The directory is
+    /// Returns a builder for a member with the given name and data directory. The directory is
     /// created if it does not exist.
     pub fn builder(name: impl Into<String>, data_dir: impl AsRef<Path>) -> Builder {
         Builder::new(name.into(), data_dir.as_ref())
@@ -57,7 +57,7 @@ impl Server {
         let (ids, mut identity) = watch::channel(None);
         let outlets = Outlets { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
-        // It also stops a member whose start is cancelled.
+        // The drop guard also stops a member whose start is cancelled.
         let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
         tokio::spawn(boxed(async move {
             let token = CancellationToken::new();
@@ -80,7 +80,7 @@ impl Server {
     /// while too few members run, and during a repair.
     ///
     /// # Errors
-    /// The member has stopped: the same reason as that of [`Server::stopped`].
+    /// The member has stopped. The error is the one that [`Server::stopped`] returns.
     pub async fn ready(&self) -> Result<(), Failure> {
         let mut phase = self.phase.clone();
         let next = phase.wait_for(|phase| !matches!(phase, Phase::Starting)).await;
@@ -90,13 +90,13 @@ impl Server {
         }
     }
 
-    /// Returns keys, watches, transactions and leader election, with deadlines and retries. Each
-    /// call returns a new client. Its watches and sessions end when the member stops.
+    /// Returns a new high-level client for keys, watches, transactions and leader election, with
+    /// deadlines and retries. Its watches and sessions end when the member stops.
     pub fn state(&self) -> EtcdStore {
         EtcdStore::within(&self.scope, &self.channel)
     }
 
-    /// Returns an etcd client whose calls go through memory.
+    /// Returns an etcd client that calls the member in memory, without a socket.
     pub fn client(&self) -> EtcdClient {
         client(&self.channel)
     }
@@ -122,8 +122,8 @@ impl Server {
     /// and releases the ports and the data directory.
     ///
     /// # Errors
-    /// The member had stopped before, or its disk fails or hangs now. After a hang the data
-    /// directory stays in use until the disk answers.
+    /// The member had stopped before, or its disk fails or hangs now. After a hang, the data
+    /// directory stays locked until the disk responds.
     pub async fn stop(self) -> Result<(), Failure> {
         drop(self.stop);
         Ok(outcome(self.phase).await?)
@@ -175,7 +175,7 @@ async fn run(
     };
     let repairs = repairs(settings, false);
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
-    // The stop of a pod above the size waits for its removal, which is then no failure.
+    // A pod that a scale-down drops waits for its removal when it stops, so that is no failure.
     let has_left = stop.is_cancelled() && repairs.host().exists(Place::Removed);
     let was_removed = if has_left { Ok(false) } else { was_removed };
     repairs.release_ports().await;

@@ -1,4 +1,4 @@
-//! [`Given`]: the settings that both builders have beyond those of etcd, before they are checked.
+//! [`Given`]: the unvalidated settings of both builders that etcd does not have.
 
 use std::path::PathBuf;
 
@@ -14,8 +14,8 @@ pub(super) struct Given {
     pub(super) archive: Option<Archive>,
 }
 
-/// The archive of all changes, for `kat-agent archive restore`, `history` and `undo`. It needs the
-/// cargo feature `archive`.
+/// The settings of the archive: a continuous backup of all changes, which is the source for
+/// `kat-agent archive restore`, `history` and `undo`. It needs the cargo feature `archive`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Archive {
@@ -26,7 +26,8 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// An archive at `s3://BUCKET/PREFIX`, in a directory, or `local` in the data directory.
+    /// Creates the settings of an archive at `url`: `s3://BUCKET/PREFIX`, a directory, or `local`
+    /// for the data directory.
     pub fn new(url: impl Into<String>) -> Archive {
         Archive {
             url: url.into(),
@@ -36,23 +37,24 @@ impl Archive {
         }
     }
 
-    /// Encrypts it with the age key of a file. A bucket needs this or [`Archive::unencrypted`].
+    /// Encrypts the archive with the age key in a file. An archive in a bucket needs a key or
+    /// [`Archive::unencrypted`].
     pub fn key_file(self, path: impl Into<PathBuf>) -> Archive {
         Archive { key_file: path.into(), ..self }
     }
 
-    /// Chooses no encryption.
+    /// Stores the archive without encryption.
     pub fn unencrypted(self) -> Archive {
         self.key_file("none")
     }
 
-    /// Takes the credentials from a file, or with `metadata` from the cloud's metadata service; by
-    /// default from the variables `AWS_*`.
+    /// Sets the source of the bucket's credentials: a file, or `metadata` for the cloud's metadata
+    /// service. By default they come from the environment variables `AWS_*`.
     pub fn credentials(self, source: impl Into<PathBuf>) -> Archive {
         Archive { credentials: source.into(), ..self }
     }
 
-    /// Sets the days that can be restored; 7 by default.
+    /// Sets how many days back the archive can restore; 7 by default.
     pub fn retention_days(self, days: u32) -> Archive {
         Archive { retention_days: Some(days), ..self }
     }
@@ -69,7 +71,7 @@ impl Archive {
 }
 
 impl Given {
-    /// Checks the values; an error names the method that has set one.
+    /// Validates the settings. An error names the builder method that set the invalid value.
     pub(super) fn check(&self) -> Result<MemberSettings, Report> {
         let invalid = |method: &str, why: String| {
             Report::usage(format!("invalid {method}: {why}"), "correct the options of the builder")

@@ -27,7 +27,7 @@ use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::repair::{Repair, Setup};
 use kat_wire::api::{self, HostLink, Listener};
 
-/// The election timeout of a member that is always alone: it elects itself at once.
+/// The election timeout of a single-member store, which elects itself at once.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of [`start`].
@@ -35,12 +35,12 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Options {
     /// The name that the member list shows.
     pub name: String,
-    /// Where etcd clients of other processes are served, without TLS or accounts; nowhere by
-    /// default.
+    /// The address on which etcd clients of other processes are served, without TLS or
+    /// authentication; none by default.
     pub listen: Option<SocketAddr>,
     /// The size in bytes at which the store refuses writes on its port; 0 is 2 GiB, as in etcd.
     pub quota_bytes: i64,
-    /// For how long old versions of keys are kept; forever by default.
+    /// The retention period of old revisions; forever by default.
     pub keep_history: Option<Duration>,
 }
 
@@ -50,15 +50,15 @@ impl Default for Options {
     }
 }
 
-/// A running store. [`Store::stop`] closes it. If it is dropped instead, it serves its in-memory
-/// clients until they are dropped too, or until this process opens the directory again.
+/// A running single-member store. [`Store::stop`] closes it. If it is dropped instead, it serves
+/// its in-memory clients until they are dropped too, or until this process reopens the directory.
 pub struct Store {
     crash: watch::Receiver<Option<Report>>,
     address: Option<SocketAddr>,
     link: HostLink,
     scope: Scope,
     stop: CancellationToken,
-    /// Shared with the channels of clients; the last one cancels `stop`.
+    /// Shared with the clients' channels. Dropping the last clone cancels `stop`.
     users: Arc<DropGuard>,
     _owner: DropGuard,
     task: JoinHandle<()>,
@@ -92,7 +92,8 @@ pub async fn temporary() -> Result<Store, Failure> {
     launch(Store::builder(directory.path().join("data"), Options::default()), Some(directory)).await
 }
 
-/// The further options of a [`Store`]; [`Store::builder`] returns it.
+/// A builder for the settings of a [`Store`] that are not in `Options`; [`Store::builder`] returns
+/// it.
 #[derive(Clone, Debug)]
 #[must_use = "a builder starts nothing before `start`"]
 pub struct StoreBuilder {
@@ -102,36 +103,36 @@ pub struct StoreBuilder {
 }
 
 impl StoreBuilder {
-    /// Sets the sizes above which prefixes take no new keys, such as `/events/=500MiB,auto`; none
-    /// by default.
+    /// Sets the sizes above which key prefixes accept no new keys, such as `/events/=500MiB,auto`;
+    /// none by default.
     pub fn prefix_quotas(mut self, quotas: impl Into<String>) -> StoreBuilder {
         self.given.prefix_quotas = quotas.into();
         self
     }
 
-    /// Sets the memory of the whole process, to which caches and queues are scaled; by default the
-    /// limit of its cgroup. It counts for all members in the process.
+    /// Sets the memory limit of the whole process, in bytes, to which caches and queues are scaled;
+    /// by default the limit of its cgroup. The limit is shared by all members in the process.
     pub fn memory_limit(mut self, bytes: u64) -> StoreBuilder {
         self.given.memory_bytes = bytes;
         self
     }
 
-    /// Sets the archive of all changes; none by default.
+    /// Sets the archive, a continuous backup of all changes; none by default.
     pub fn archive(mut self, archive: Archive) -> StoreBuilder {
         self.given.archive = Some(archive);
         self
     }
 
-    /// Does the same as [`start`].
+    /// Opens or creates the store as [`start`] does, with this builder's settings.
     ///
     /// # Errors
-    /// Those of [`start`], or an option is invalid.
+    /// The errors of [`start`], or an option is invalid.
     pub async fn start(self) -> Result<Store, Failure> {
         launch(self, None).await
     }
 }
 
-/// Runs the store as a task, which also stops it in order if this future is dropped.
+/// Runs the store as a task, which also stops the store gracefully if this future is dropped.
 async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Store, Failure> {
     let claim = Claim::take(&builder.data_dir).await?;
     let (stop, scope, link) = (claim.stop.clone(), claim.scope.clone(), HostLink::default());
@@ -165,7 +166,7 @@ impl Open {
         link.disconnect();
         self.lifecycle.stop_serving().await;
         let replica = self.lifecycle.member.replica().clone();
-        // In one piece, so that the shutdown of the runtime keeps their order.
+        // Drop all parts together, so that a shutdown of the runtime keeps their drop order.
         spawn_blocking(move || drop(self)).await.ok();
         close(replica).await;
     }
@@ -232,27 +233,29 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
 }
 
 impl Store {
-    /// Returns a builder for what [`Options`] does not have.
+    /// Returns a builder for the settings that [`Options`] does not have.
     pub fn builder(data_dir: impl Into<PathBuf>, options: Options) -> StoreBuilder {
         StoreBuilder { data_dir: data_dir.into(), options, given: Given::default() }
     }
 
-    /// Keys, watches, transactions and leader election, with deadlines and retries.
+    /// Returns a high-level client for keys, watches, transactions and leader election, with
+    /// deadlines and retries.
     pub fn state(&self) -> EtcdStore {
         EtcdStore::within(&self.scope, &self.channel())
     }
 
-    /// An ordinary etcd client, whose calls go through memory.
+    /// Returns an etcd client that calls the store in memory, without a socket.
     pub fn client(&self) -> EtcdClient {
         client(&self.channel())
     }
 
-    /// Where clients of other processes are served.
+    /// Returns the bound address for clients of other processes, if `Options::listen` was set.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// Waits until a disk failure has stopped the store, and returns it. All writes fail then.
+    /// Waits until a disk failure has stopped the store, and returns the failure. All later writes
+    /// fail.
     pub async fn stopped(&self) -> Failure {
         let mut crash = self.crash.clone();
         let report = crash.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
