@@ -1,12 +1,12 @@
 //! Parses the log level: one level, or a list such as `info,store=debug` with levels for modules.
 //!
-//! An operator names a module without its crate, or as a release with one crate has named it.
+//! An operator names a module without its crate, or by its path in the single-crate releases.
 
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 
-/// Names that are not the path of a module in its crate, and the target of each. A name stands
-/// before the longer ones that begin with it.
+/// Aliases for log targets: names that are not the path of a module in its crate, each with its
+/// target. A name stands before the longer names that begin with it.
 const NAMES: &[(&str, &str)] = &[
     ("agent", "kat_server"),
     ("agent::admin", "kat_node::admin"),
@@ -23,7 +23,7 @@ const NAMES: &[(&str, &str)] = &[
     ("upkeep", "kat_upkeep"),
 ];
 
-/// Modules of earlier releases whose events now have another target.
+/// The old and new targets of modules that have moved since earlier releases.
 const MOVED: &[(&str, &str)] = &[
     ("kat_server::member::corruption", "kat_upkeep::corruption"),
     ("kat_server::member::repair", "kat_upkeep::repair"),
@@ -39,17 +39,18 @@ const MOVED: &[(&str, &str)] = &[
     ("kat_wire::transport::replacement", "kat_upkeep::replacement"),
 ];
 
-/// The crates in which any other name is looked up. `kat` has only the target `FATAL`.
+/// The crates in which a module name is looked up. `kat` has only the target `FATAL`.
 const CRATES: [&str; 5] = ["kat", "kat_core", "kat_wire", "kat_server", "kat_node"];
 
-/// Parses a level or a list. Events of other crates are shown from `warn` on.
+/// Parses a log level, or a list such as `info,store=debug`, into a filter. Events of other crates
+/// are shown from `warn` on.
 pub fn filter(level: &str) -> Targets {
     let mut parts: Vec<_> = level
         .split(',')
         .map(|part| part.split_once('=').unwrap_or(("kat", part)))
         .map(|(name, level)| (name.strip_prefix("kat::").unwrap_or(name), level))
         .collect();
-    // Of two parts with the same target, the later one counts: it must be the more specific one.
+    // Of two parts with the same target, the later one wins, so the more specific must be later.
     parts.sort_by_key(|(name, _)| name.len());
     let levels = parts.into_iter().flat_map(|(name, level)| {
         let level = level.parse::<Level>().unwrap_or(Level::INFO);
@@ -58,7 +59,7 @@ pub fn filter(level: &str) -> Targets {
     Targets::new().with_default(Level::WARN).with_targets(levels)
 }
 
-/// The prefixes of the targets that a name means.
+/// Returns the prefixes of the `tracing` targets that a module name in a filter selects.
 fn targets(name: &str) -> Vec<String> {
     if name.starts_with("kat") {
         return vec![name.to_owned()];
@@ -71,7 +72,7 @@ fn targets(name: &str) -> Vec<String> {
     found
 }
 
-/// A target, and the new targets of the moved modules that it contains or lies in.
+/// Returns a target, and the new targets of the moved modules that it contains or lies in.
 fn with_moved(target: String) -> Vec<String> {
     let moved = |(old, new): &(&str, &str)| {
         // A longer target would outrank other parts of the list.
@@ -84,7 +85,7 @@ fn with_moved(target: String) -> Vec<String> {
     found
 }
 
-/// The rest of a path that is in a module, or is the module.
+/// Returns the rest of `path` after `module`, or `None` if the path is not in that module.
 fn below<'a>(path: &'a str, module: &str) -> Option<&'a str> {
     path.strip_prefix(module).filter(|rest| rest.is_empty() || rest.starts_with("::"))
 }

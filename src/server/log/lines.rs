@@ -4,8 +4,8 @@
 //! the fields of journald, and etcd's JSON, which programs that start an etcd parse.
 //! `event` and the names of fields are stable; the wording of messages may change.
 //!
-//! Control characters are escaped by `printable.rs`. Deliberately not here: results of
-//! commands, which go to standard output.
+//! Control characters are escaped by `printable.rs`. Command results do not pass through this
+//! module: they go to standard output.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -29,39 +29,39 @@ use super::rotation::Rotating;
 use super::spool::Spool;
 use crate::config::LogFormat;
 
-/// The target of the event that says why the process ends.
+/// The `tracing` target of the event that says why the process exits.
 pub const FATAL: &str = "kat::fatal";
 
-/// The field whose text is a JSON object with further fields: an event of `tracing`
-/// has at most 32 fields.
+/// The name of an event field whose text is a JSON object with further fields. It exists because an
+/// event of `tracing` has at most 32 fields.
 const FIELDS: &str = "fields";
 
-/// The column of the first field in lines for people, if the message is shorter.
+/// The width to which the message is padded in human-readable lines, before the first field.
 const FIELDS_AT: usize = 40;
 
-/// For how long repetitions of a line are counted instead of written.
+/// The period, in seconds, in which repetitions of a line are counted instead of written.
 const REPEATS_SECONDS: i64 = 60;
 
-/// A subscriber behind the filter.
+/// The `tracing` registry with the reloadable level filter.
 type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
 
-/// The filter of the process, so that SIGHUP can change it.
+/// The handle of the process's log filter, through which SIGHUP changes the level.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// The format of a line.
+/// The format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Text for people, with colours or without.
+    /// Human-readable text. The field says whether it has colours.
     Human(bool),
-    /// `ts`, `level`, `msg`, `event`, fields.
+    /// JSON with `ts`, `level`, `msg`, `event` and the event's fields.
     Json,
     /// etcd's JSON: `level`, `ts`, `caller`, `msg`, fields.
     Etcd,
-    /// etcd's text format: the same, separated by tabs.
+    /// etcd's console format: `ts`, `level`, `caller`, `msg` and fields, separated by tabs.
     EtcdConsole,
 }
 
-/// A destination of lines.
+/// A destination of log lines.
 #[derive(Clone, Debug)]
 pub enum Output {
     Stderr,
@@ -84,7 +84,7 @@ pub fn start(format: LogFormat, level: &str) {
     write_to(vec![Output::Stderr], form, filter(level));
 }
 
-/// Starts logging to journald; returns false if it does not run.
+/// Starts logging to journald. Returns `false` if journald is not running.
 #[cfg(feature = "program")]
 pub fn write_to_journal(filter: Targets) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
@@ -106,7 +106,7 @@ pub fn write_to(outputs: Vec<Output>, form: Form, filter: Targets) {
 fn install(filter: Targets, lines: impl Layer<Filtered> + Send + Sync) {
     let (filter, handle) = reload::Layer::new(filter);
     let subscriber = Registry::default().with(filter).with(lines);
-    // It fails if a subscriber is set already, which then stays.
+    // This fails if a global subscriber is already set; that subscriber then stays.
     if tracing::subscriber::set_global_default(subscriber).is_ok() {
         FILTER.set(handle).ok();
     }
@@ -133,7 +133,7 @@ struct Lines {
     last_line: Mutex<Option<LastLine>>,
 }
 
-/// The last line, and how often it was repeated.
+/// The last line that was written, and the number of its suppressed repetitions.
 struct LastLine {
     metadata: &'static Metadata<'static>,
     message: Message,
@@ -217,7 +217,7 @@ impl Output {
     }
 }
 
-/// Writes without the lock of a standard stream, for which the end of the process would wait.
+/// Writes without taking the standard stream's lock, for which the process's exit would wait.
 fn write_unlocked(stream: &impl AsFd, line: &str) -> io::Result<()> {
     let mut rest = line.as_bytes();
     while !rest.is_empty() {

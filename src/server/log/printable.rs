@@ -17,7 +17,7 @@ use tracing_subscriber::layer::Context;
 use super::spool::Spool;
 use crate::config::is_invisible;
 
-/// The largest number of fields of an event, which `tracing` sets.
+/// The maximum number of fields in a `tracing` event.
 const FIELDS_MAX: usize = 32;
 
 /// Escapes control characters and invisible characters as in JSON.
@@ -41,8 +41,8 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// A layer that escapes the text of events, and passes them through a spool to a subscriber that
-/// does neither.
+/// A `tracing` layer that escapes the text of events, and passes them through a `Spool` to another
+/// subscriber, such as journald's.
 pub(super) struct Printable<T> {
     output: Arc<T>,
     spool: Arc<Spool>,

@@ -4,8 +4,8 @@
 //! name. The operator chooses how many are kept, for how long, and whether they are
 //! compressed; by default all are kept. Files with other names are left alone.
 //!
-//! The first file is private. Each later one, compressed or not, gets the owner, the group and the
-//! mode of the file that it replaces, so that a log shipper keeps its access.
+//! The first file has mode 0600. Each later file, compressed or not, gets the owner, the group and
+//! the mode of the file that it replaces, so that a log shipper keeps its access.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -24,26 +24,25 @@ use serde::Deserialize;
 
 use kat_proto::paths::{unless_missing, with_suffix};
 
-/// The default size at which a file is rotated.
+/// The default size at which a log file is rotated, in MiB.
 const MEGABYTES: u64 = 100;
 
-/// The time in the name of a rotated file.
+/// The format of the timestamp in the name of a rotated file.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// When a file is rotated, and how long rotated files are kept: the value of etcd's
-/// `--log-rotation-config-json`.
+/// The log rotation settings: the value of etcd's `--log-rotation-config-json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Rotation {
-    /// The size of a file, in MiB; 0 is [`MEGABYTES`].
+    /// The size at which a file is rotated, in MiB; 0 means [`MEGABYTES`].
     maxsize: u64,
     /// For how many days rotated files are kept; 0 is for ever.
     maxage: u32,
     /// How many rotated files are kept; 0 is all.
     maxbackups: usize,
-    /// Whether names have the local time instead of UTC.
+    /// Whether the names of rotated files have the local time instead of UTC.
     localtime: bool,
     /// Whether rotated files are compressed with gzip.
     compress: bool,
@@ -55,14 +54,14 @@ impl Rotation {
         megabytes.saturating_mul(1 << 20)
     }
 
-    /// The current time, as it is written in names.
+    /// Returns the current time, in the time zone that file names use.
     fn now(&self) -> DateTime {
         let zone = if self.localtime { TimeZone::system() } else { TimeZone::UTC };
         zone.to_datetime(Timestamp::now())
     }
 }
 
-/// The current log file.
+/// An open log file that is rotated when it reaches its size limit.
 #[derive(Debug)]
 pub struct Rotating {
     path: PathBuf,
@@ -109,8 +108,8 @@ impl Rotating {
     }
 }
 
-/// Gives a file the owner, the group and the mode of another, as far as this process may. A group
-/// that is not the same gets no access.
+/// Gives a file the owner, the group and the mode of another file, as far as this process may. If
+/// the group cannot be set, the file's group gets no access.
 fn inherit(file: &File, from: &Metadata) {
     let (owner, group) = (Some(from.uid()), Some(from.gid()));
     let owned = fchown(file, owner, group).or_else(|_| fchown(file, None, group));
@@ -118,7 +117,7 @@ fn inherit(file: &File, from: &Metadata) {
     file.set_permissions(Permissions::from_mode(mode)).ok();
 }
 
-/// The new name of a file that is rotated at a time.
+/// Returns the name that a log file gets when it is rotated at `time`.
 fn rotated_name(path: &Path, time: DateTime) -> PathBuf {
     let (stem, extension) = parts(path);
     path.with_file_name(format!("{stem}-{}{extension}", time.strftime(TIME_FORMAT)))

@@ -1,10 +1,10 @@
 //! [`Spool`]: writes to one output of the log on a thread of its own.
 //!
 //! An output can block for ever: a pipe without a reader, a stopped terminal, a hung file system,
-//! journald. Every thread of a member logs, so none of them may write there itself.
+//! journald. Every thread of a member logs, so none of them may write to an output directly.
 //!
-//! A caller still waits for its line while the output is quick, so that the line is written before
-//! the response that follows it, and before a crash. That wait has a budget.
+//! A caller still waits for its line while the output is fast, so that the line is written before
+//! the response that follows it, and before a crash. A time budget limits that wait.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,25 +13,26 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Bytes of lines that wait for an output. Further lines are dropped and counted.
+/// The maximum bytes of lines queued for one output. Further lines are dropped and counted.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// The longest wait for one line. No caller waits while a write has lasted longer.
+/// The longest that a caller waits for its line. No caller waits while a write has lasted longer.
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// Callers wait for an eighth of the time at most, and can save up this much.
+/// The most waiting time that callers can save up. They wait for at most an eighth of the time.
 const BUDGET_MAX: Duration = Duration::from_millis(500);
 const BUDGET_SHARE: u32 = 8;
-/// How long the end of the process waits for one write, and for all.
+/// At process exit, the time after which a write in progress counts as blocked.
 const LAST_WRITE_MAX: Duration = Duration::from_millis(500);
+/// At process exit, the longest wait for all queued lines.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 
 const THREAD: &str = "kat-log";
 
-/// The spools of the process.
+/// All log spools of the process, which `flush` drains.
 static SPOOLS: Mutex<Vec<Arc<Spool>>> = Mutex::new(Vec::new());
 
 type Write = Box<dyn FnOnce() + Send>;
 
-/// The queue of one output.
+/// The queue of log lines for one output, which a dedicated thread writes.
 pub(super) struct Spool {
     state: Mutex<State>,
     queued: Condvar,
@@ -41,19 +42,19 @@ pub(super) struct Spool {
 struct State {
     waiting: VecDeque<(usize, Write)>,
     bytes: usize,
-    /// Lines that were queued, written, and dropped since the last report.
+    /// The total lines queued and written, and the lines dropped since the last warning.
     queued: u64,
     written: u64,
     dropped: u64,
     /// When the current write began.
     writing_since: Option<Instant>,
-    /// How long callers may wait, as of an instant.
+    /// The remaining time that callers may wait, and the instant at which it was computed.
     budget: (Duration, Instant),
     has_thread: bool,
 }
 
 impl Spool {
-    /// Starts the thread of an output. If the system refuses it, callers write by themselves.
+    /// Creates a spool and starts its thread. If the thread cannot start, callers write directly.
     pub(super) fn start() -> Arc<Spool> {
         let state = Mutex::new(State {
             waiting: VecDeque::new(),
@@ -73,7 +74,8 @@ impl Spool {
         spool
     }
 
-    /// Queues the write of a line of so many bytes, and waits for it if the budget allows.
+    /// Queues `write`, which writes a line of length `bytes`, and waits for it if the budget
+    /// allows.
     pub(super) fn push(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         let mut state = self.state.lock();
         if !state.has_thread {
@@ -137,7 +139,7 @@ impl State {
     }
 }
 
-/// Writes the lines of the log that still wait, before the process ends. It gives up on an output
+/// Waits until the queued log lines are written, before the process exits. Gives up on an output
 /// that is blocked.
 pub fn flush() {
     let (spools, deadline) = (SPOOLS.lock().clone(), Instant::now() + FLUSH_MAX);
