@@ -1,5 +1,5 @@
-//! Reports the prefixes that take no new keys, in the status and in the log, with the way to open
-//! them.
+//! Reports the prefixes that a quota has closed to new keys, in the status and in the log, with
+//! advice on how to reopen them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use kat_wire::api::Load;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Adds the quotas to the status, and returns the task that logs changes. That never returns.
+/// Adds the prefix quotas to the status, and returns an endless task that logs when a prefix closes
+/// or opens.
 pub(super) fn serve(
     observer: &Observer,
     reader: &Reader,
@@ -42,7 +43,8 @@ fn note(notes: &mut Notes, reader: &Reader) {
 }
 
 impl Quota {
-    /// Says why the prefix is closed, and how it opens. All members use the same words.
+    /// Returns why the prefix is closed, and advice on how to reopen it. All members use the same
+    /// text.
     pub fn explain(&self) -> (String, String) {
         let prefix = &self.prefix;
         let updates = if self.frozen { ", which has no room for its updates either" } else { "" };

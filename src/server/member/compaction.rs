@@ -4,8 +4,8 @@
 //! times in each period, and at least every six minutes; in the mode `revision` it is
 //! checked every five minutes. Unlike in etcd, a restart delays neither: the records are
 //! on disk (`samples.rs`), and the first check follows the start. The raft leader proposes
-//! the compaction, which goes through the log like that of a client. Deliberately not
-//! here: freeing the space on disk, which the store does.
+//! the compaction, which goes through the log like a client's. The store, not this module, frees
+//! the space on disk.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,23 +17,24 @@ use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::CompactionRequest;
 
-/// Longer periods are sampled as often as this one.
+/// The cap on the retention period when computing the sampling interval: longer periods are sampled
+/// as often as this one.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
-/// How often the revision is recorded in a period.
+/// The number of revision samples per retention period.
 const SAMPLES_PER_PERIOD: u32 = 10;
-/// How often the number of revisions is checked.
+/// The interval between compactions in the mode `revision`.
 const CHECK_EVERY: Duration = Duration::from_secs(300);
-/// How often a member that does not lead checks whether it does now.
+/// How often a follower with a compaction due checks whether it has become the leader.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// How much history is kept.
+/// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum History {
-    /// All of it.
+    /// All revisions: automatic compaction is off.
     All,
-    /// Revisions that are younger than this.
+    /// The revisions that are younger than the given period.
     Period(Duration),
-    /// This number of revisions.
+    /// The given number of most recent revisions.
     Revisions(i64),
 }
 
@@ -71,7 +72,7 @@ pub(crate) async fn run(replica: Replica, history: History, data_dir: PathBuf) {
                 compact(&replica, target, mode).await;
                 sleep(pace).await;
             }
-            // This member may lead soon, and not for long.
+            // Check again soon: this member may become the leader, and only briefly.
             Some(_) => sleep(pace.min(RETRY_AFTER)).await,
             None => sleep(pace).await,
         }

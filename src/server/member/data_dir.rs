@@ -13,7 +13,7 @@ use kat_core::engine::pinned::{self, Pin};
 
 /// The directory of the member: its raft log and its store.
 pub const MEMBER: &str = "member";
-/// The same directory while the member is created.
+/// The temporary name of the member's directory while the member is created.
 pub const NEW_MEMBER: &str = "member.new";
 /// The directory that keeps the [`MEMBER`] of a pod after its cluster has removed it.
 pub(super) const FORMER_MEMBER: &str = "member.removed";
@@ -23,28 +23,28 @@ pub const LOG: &str = "log";
 pub const STATE: &str = "state";
 /// The directory below an existing [`MEMBER`] in which a new member is written.
 pub(super) const STAGING: &str = "new";
-/// The same for a member that is made of the files of stock etcd.
+/// The staging directory, below `MEMBER`, of a member that is imported from stock etcd's files.
 pub const IMPORT: &str = "import";
 /// The database of stock etcd, below [`MEMBER`].
 pub const DATABASE: &str = "snap/db";
-/// The lock file.
+/// The file whose `flock` locks a data directory.
 pub const LOCK: &str = "lock";
-/// The directory of certificates that a member makes for itself; etcd's name for it.
+/// The directory of self-signed certificates, with the name that etcd uses.
 pub const SELF_SIGNED: &str = "fixtures";
-/// The certificates of a node.
+/// The directory of a node's certificates and keys.
 pub const PKI: &str = "pki";
-/// The record of a node. Without it, the directory belongs to a drop-in etcd.
+/// The file with a node's saved state. Without it, the directory belongs to a drop-in member.
 pub const NODE_RECORD: &str = "kat-state.json";
-/// The same text once more, for an operator who finds the first file damaged.
+/// A copy of `NODE_RECORD`, for an operator who finds that file damaged.
 pub const RECORD_COPY: &str = "kat-state.json.copy";
-/// The socket on which a running node answers commands.
+/// The admin socket, on which a running node serves commands.
 pub const SOCKET: &str = "agent.sock";
-/// The file that a node removes when its disk is full.
+/// A file that reserves disk space. A node removes it when its disk is full.
 pub const RESERVE: &str = "reserve";
 /// A directory that `mkfs` creates in a new file system.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// Tells whether a data directory holds a member of kat or of stock etcd, or a part of one.
+/// Returns whether a data directory holds a member of kat or of stock etcd, or a part of one.
 ///
 /// What a volume or a deployment puts into [`MEMBER`] before the first start does not count:
 /// `lost+found`, placeholder files, empty `snap` and `wal` directories.
@@ -98,12 +98,12 @@ pub fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Tells whether a directory holds a WAL of etcd. One that cannot be read may hold one.
+/// Returns whether a directory holds an etcd WAL. An unreadable directory counts as holding one.
 pub(super) fn has_wal(directory: &Path) -> bool {
     directory.is_dir() && !wal_files(directory).is_ok_and(|files| files.is_empty())
 }
 
-/// Tells whether the log of a new member is still in its staging directory (`staging.rs`).
+/// Returns whether the raft log of a new member is still in its staging directory (`staging.rs`).
 pub(super) fn is_staged(member_dir: &Path, staging: &Path) -> bool {
     staging.join(LOG).exists() && !member_dir.join(LOG).exists()
 }
@@ -113,13 +113,14 @@ fn dangling(link: &Path, target: &Path) -> Report {
     Kind::IO.report(what, "mount its volume; for a new member, create the directory")
 }
 
-/// Pins those of the directories that exist.
+/// Pins the listed directories that exist, so that writes fail if a path later names another
+/// directory.
 pub(crate) fn pin_existing(directories: &[&Path]) -> Result<Vec<Pin>, Report> {
     let existing = directories.iter().filter(|path| path.is_dir());
     existing.map(|path| pinned::pin(path).map_err(|why| disk("open", path, &why))).collect()
 }
 
-/// Tells whether a file system is mounted on a directory: it cannot be renamed then.
+/// Returns whether a directory is a mount point, which cannot be renamed.
 pub fn is_mount_point(path: &Path) -> bool {
     let found = statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS);
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))

@@ -1,7 +1,7 @@
 //! The query `du`: the prefixes and keys that fill the store, and their growth in the last hour.
 //!
-//! The sizes come from the index when they are asked for. For the growth, the member keeps a
-//! sample of them every few minutes, in memory.
+//! The sizes are read from the key index for each query. For the growth, the member keeps a sample
+//! of the sizes every few minutes, in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,49 +17,50 @@ use kat_core::store::{PrefixRow, Reader, SizeSample, key_text, parse_key_text};
 use kat_core::tasks::spawn_blocking;
 use kat_wire::transport::Queries;
 
-/// The name of the query.
+/// The name of the query `du`, which reports the sizes of prefixes.
 pub const QUERY: &str = "du";
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(5 * 60);
-/// The oldest of so many samples is 60 to 65 minutes old.
+/// The number of size samples that are kept, so that the oldest is 60 to 65 minutes old.
 const SAMPLES_MAX: usize = 13;
-/// A member without a quorum answers from its own store after this time.
+/// The timeout of the ReadIndex before a query. A member without a quorum then responds from its
+/// own store.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_CHECK_EVERY: Duration = Duration::from_millis(20);
 const ROWS_DEFAULT: usize = 20;
 const LONG_HISTORIES_MAX: usize = 5;
-/// Every row repeats the prefix.
+/// The maximum length of the queried prefix, in bytes, because every row repeats the prefix.
 const PREFIX_BYTES_MAX: usize = 2048;
 
-/// The arguments of the query.
+/// The arguments of the query `du`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
     /// The prefix to descend into, with `\xNN` for any byte; empty for the whole store.
     pub prefix: String,
-    /// The most rows.
+    /// The maximum number of rows; 20 by default.
     pub limit: Option<usize>,
 }
 
-/// The answer. Keys are text, with `\xNN` for bytes that cannot be printed.
+/// The response to the query `du`. Keys are text, with `\xNN` for unprintable bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The name of the member that answers.
+    /// The name of the member that responds.
     pub member: String,
-    /// The prefix that was asked for.
+    /// The queried prefix.
     pub prefix: String,
     /// The revision of the store.
     pub revision: i64,
-    /// The time that the growth covers: about an hour, or less after a start.
+    /// The seconds that the growth figures cover: about an hour, or less after a start.
     pub growth_seconds: u64,
-    /// Whether all groups were compared. If not, small ones may be missing from `rows`.
+    /// Whether all key groups were measured. If not, small groups may be missing from `rows`.
     pub complete: bool,
-    /// All keys below the prefix.
+    /// The totals of all keys below the prefix.
     pub total: Row,
-    /// The largest groups.
+    /// The largest key groups below the prefix.
     pub rows: Vec<Row>,
-    /// The keys that are in no row.
+    /// The totals of the keys that are in no row, if there are any.
     pub others: Option<Row>,
     /// Single keys with many old versions.
     pub long_histories: Vec<History>,
@@ -67,23 +68,23 @@ pub struct Report {
     pub quotas: Vec<Quota>,
 }
 
-/// A group of keys.
+/// The sizes of a group of keys: all keys with one prefix, or a single key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Row {
-    /// Their prefix, or the one key.
+    /// The group's prefix, or the single key.
     pub prefix: String,
-    /// Whether it is one key.
+    /// Whether the row is a single key.
     pub is_key: bool,
-    /// Keys that exist.
+    /// The number of live keys.
     pub keys: u64,
-    /// The size of their newest versions.
+    /// The size of the keys' newest versions, in bytes.
     pub live_bytes: u64,
-    /// The size of older versions and of deletions.
+    /// The size of older versions and of tombstones, in bytes.
     pub history_bytes: u64,
-    /// The change of both.
+    /// The change of live and history bytes together, over `Report::growth_seconds`.
     pub growth_bytes: i64,
-    /// Whether that change is an estimate.
+    /// Whether `growth_bytes` is an estimate.
     pub growth_is_estimate: bool,
 }
 
@@ -93,33 +94,33 @@ pub struct Row {
 pub struct History {
     /// The key.
     pub key: String,
-    /// The number of its old versions.
+    /// The number of the key's old versions.
     pub versions: u64,
-    /// Their size.
+    /// The size of the key's old versions, in bytes.
     pub history_bytes: u64,
 }
 
-/// The quota of a prefix on the member that answers.
+/// The quota and usage of a prefix, on the member that responds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Quota {
     /// The prefix.
     pub prefix: String,
-    /// The size of its live keys.
+    /// The size of the prefix's live keys, in bytes.
     pub live_bytes: u64,
-    /// Its quota. For `auto`, the size at which it was closed.
+    /// The prefix's quota in bytes. For `auto`, the size at which the prefix was closed.
     pub quota_bytes: u64,
-    /// Whether it takes no new keys.
+    /// Whether the prefix is closed: it accepts no new keys.
     pub closed: bool,
-    /// Whether `auto` has closed it.
+    /// Whether the quota setting `auto` has closed the prefix.
     pub auto: bool,
-    /// Whether it takes no updates either, because the store is nearly full.
+    /// Whether the prefix accepts no updates either, because the store is nearly full.
     pub frozen: bool,
 }
 
 type Samples = Mutex<VecDeque<(Instant, Arc<SizeSample>)>>;
 
-/// Registers the query, and returns the task that takes the samples. That never returns.
+/// Registers the query `du`, and returns an endless task that samples the prefix sizes.
 pub(super) fn serve(queries: &Queries, replica: &Replica) -> impl Future<Output = ()> + use<> {
     let samples = Arc::new(Samples::default());
     let state = (replica.clone(), Arc::clone(&samples));
@@ -205,7 +206,8 @@ pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
     .collect()
 }
 
-/// Subtracts a row. It was measured later, so writes may have made it the larger one.
+/// Subtracts `row` from `rest`, saturating: `row` was measured later, so writes may have made it
+/// the larger one.
 fn without(rest: Row, row: &Row) -> Row {
     Row {
         keys: rest.keys.saturating_sub(row.keys),

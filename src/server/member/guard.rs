@@ -23,30 +23,32 @@ use kat_core::engine::pinned::Pin;
 use kat_core::engine::{Guarded, RaftLog, RocksGenerations};
 use kat_core::replica::Replica;
 
-/// The pause between two turns. With the sync of a turn, the record is at most a second late.
+/// The pause between two file checks. Including the check's fsync, the recorded synced position of
+/// the log is at most a second old.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long the stop waits for the thread, whose disk may hang; and how long after a crash or a
-/// stall of the member.
+/// How long a stopping member waits for the guard thread, whose disk may hang. After a crash or a
+/// stall, `CRASHED_STOP_TIMEOUT` applies.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const CRASHED_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a caller waits for a check, which may have to copy the store.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The thread. It also ends when this is dropped.
+/// The handle of the thread that records how far the raft log is synced, and detects deleted or
+/// emptied files. The thread ends when the handle is dropped.
 pub(super) struct Guard {
     requests: Sender<Request>,
     /// Disconnected when the thread has ended.
     ended: Mutex<Receiver<()>>,
 }
 
-/// A turn that does not wait for the end of the pause.
+/// A request to the guard thread, which makes it check the files at once.
 enum Request {
-    /// It responds when the files are checked.
+    /// Respond when the files are checked.
     Check(oneshot::Sender<()>),
-    /// It checks these directories too, as do all later turns.
+    /// Add these pinned directories to all later checks.
     Watch(Vec<Pin>),
-    /// It is the last one.
+    /// Check once more, record where the log ends, and exit.
     Stop,
 }
 
@@ -54,11 +56,11 @@ struct Files {
     log: Arc<RaftLog>,
     states: Arc<RocksGenerations>,
     replica: Replica,
-    /// Held until the last write, which may come after the lock is released.
+    /// The pinned directories, held until the last write, which may follow the release of the lock.
     directories: Vec<Pin>,
-    /// Whether the previous turn has found that the log has lost entries.
+    /// Whether the previous check found that the raft log has lost entries.
     had_lost_entries: bool,
-    /// Whether the last record has failed, which is logged once.
+    /// Whether the last attempt to record the synced position failed. A failure is logged once.
     is_failing: bool,
 }
 
@@ -82,12 +84,12 @@ impl Guard {
         Guard { requests, ended: Mutex::new(ended) }
     }
 
-    /// Adds directories that must stay what they are.
+    /// Adds pinned directories to the checks. The member crashes if one of them is replaced.
     pub(super) fn watch(&self, directories: Vec<Pin>) {
         self.requests.send(Request::Watch(directories)).ok();
     }
 
-    /// Checks the files now, and waits until what they have lost is saved.
+    /// Checks the files now, and waits until the contents of deleted files are saved.
     pub(super) async fn check(&self) {
         let (respond, response) = oneshot::channel();
         if self.requests.send(Request::Check(respond)).is_ok() {
@@ -129,7 +131,7 @@ impl Files {
         let log = self.log.guard();
         let has_lost_entries = log != Guarded::Whole;
         if has_lost_entries {
-            // First: the store may end the process.
+            // Record first, because the check of the store may end the process.
             self.report(self.log.record());
         }
         self.states.guard();

@@ -14,13 +14,14 @@ use kat_core::engine::pinned;
 use kat_core::engine::{SUPERSEDED, free_bytes, room_to_keep, synced};
 
 const PREFIX: &str = "damaged-";
-/// The repairs whose files are kept.
+/// The number of most recent repairs whose damaged files are kept.
 const KEPT_MAX: usize = 2;
 /// How long the store that a snapshot has replaced is kept.
 const SUPERSEDED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Moves files and directories out of the way, for the repair that began at a time. Returns their
-/// directory, unless there were none or there is no room. It may be repeated after a crash.
+/// Moves `parts` into `member/damaged-TIME`, for the repair that began at the Unix time `began`.
+/// Returns that directory, or `None` if there were no files or the disk has no room to keep them.
+/// May be repeated after a crash.
 pub(super) fn set_aside(
     member_dir: &Path,
     parts: &[PathBuf],
@@ -39,7 +40,7 @@ pub(super) fn set_aside(
     }
     let needed = room_to_keep(bytes(&directory));
     let mut all = list(member_dir);
-    // The files of this repair go last.
+    // The files of this repair are deleted last.
     all.sort_by_key(|path| *path == directory);
     for (at, path) in all.iter().enumerate() {
         if all.len() - at > KEPT_MAX || free_bytes(member_dir) < needed {
@@ -49,12 +50,12 @@ pub(super) fn set_aside(
     Ok(directory.exists().then_some(directory))
 }
 
-/// Deletes kept files until so many bytes are free.
+/// Deletes the kept files of earlier stores until `needed` bytes are free.
 pub(super) fn give_way(member_dir: &Path, needed: u64) {
     remove_until(member_dir, || needed <= free_bytes(member_dir));
 }
 
-/// Deletes the kept files that have expired, or whose space a store of this size may need.
+/// Deletes the kept files that have expired, or whose space a store of `store_bytes` may need.
 pub(super) fn prune(member_dir: &Path, store_bytes: u64) {
     let age = || {
         fs::metadata(member_dir.join(SUPERSEDED).join(MEMBER)).ok()?.modified().ok()?.elapsed().ok()
@@ -74,7 +75,7 @@ pub(super) fn remove_until(member_dir: &Path, is_enough: impl Fn() -> bool) {
     }
 }
 
-/// Returns the size of the files below a directory.
+/// Returns the total size of the files below a directory, in bytes.
 pub(super) fn bytes(directory: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => bytes(&entry.path()),
@@ -83,8 +84,8 @@ pub(super) fn bytes(directory: &Path) -> u64 {
     fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
-/// Lists the kept directories: the superseded store, a removed member, and then those of repairs,
-/// the oldest first.
+/// Lists the kept directories in deletion order: the superseded store, a removed member, and then
+/// the directories of repairs, the oldest first.
 pub(super) fn list(member_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(member_dir).into_iter().flatten().flatten();
     let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));

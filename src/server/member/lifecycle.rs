@@ -1,9 +1,10 @@
-//! [`Lifecycle`]: the steps of every member, in a node, in the drop-in for etcd and embedded.
-//! A front end does its own work between the steps. A task of all members is one line in `start`.
+//! [`Lifecycle`]: the start and stop steps of every member, in a node, in the drop-in or embedded.
+//! The caller does its own work between the steps. A task that all members run is one line in
+//! `start`.
 //!
-//! Other members are served first: a member becomes ready for clients only when it has a
-//! raft leader, and there is none before a majority is connected. Until the member is connected
-//! ([`Member::connect`]), others hear that it is not ready.
+//! Peers are served first: a member becomes ready for clients only when it has a raft leader, and
+//! there is no leader before a majority is connected. Until the member is connected
+//! ([`Member::connect`]), it responds to its peers that it is not ready.
 
 use std::future::pending;
 use std::path::{Path, PathBuf};
@@ -31,8 +32,8 @@ use kat_upkeep::corruption::{self, Checks};
 use kat_upkeep::{repair, scale};
 use kat_wire::api::{Exclusion, Listener, Transport};
 
-/// How long the stop waits for the tasks of clients, and then for the others. The API ends its
-/// requests sooner, unless a thread is blocked.
+/// How long a stop waits for the client listeners' tasks, and then for the other tasks. The API
+/// ends its requests sooner, unless a thread is blocked.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The listeners of a member. They are bound before anything is written to disk, and
@@ -44,25 +45,25 @@ pub struct Listeners {
     pub metrics: Vec<Listener>,
 }
 
-/// What a member does by itself from time to time.
+/// The settings of a member's background tasks: compaction, corruption checks and the archive.
 #[derive(Clone, Debug)]
 pub struct Upkeep {
     /// How much history automatic compaction keeps.
     pub(crate) history: History,
-    /// How often the stores of all members are compared.
+    /// The intervals of the corruption checks, which compare the members' hashes.
     pub(crate) checks: Checks,
-    /// Where automatic compaction keeps its samples.
+    /// The data directory, in which automatic compaction keeps its samples.
     pub(crate) data_dir: PathBuf,
-    /// The settings beyond those of etcd.
+    /// The member's settings that etcd does not have.
     pub settings: MemberSettings,
-    /// The certificates of a node, for an encrypted archive.
+    /// A node's certificate files, which are included in an encrypted archive.
     pub archived_files: Option<kat_archive::Files>,
     /// Whether this start has forced a new cluster.
     pub(crate) is_forced: bool,
 }
 
 impl Upkeep {
-    /// The upkeep of a member with the default checks.
+    /// Creates the settings with the default corruption checks.
     pub fn new(history: History, data_dir: &Path, settings: MemberSettings) -> Upkeep {
         Upkeep {
             history,
@@ -75,17 +76,17 @@ impl Upkeep {
     }
 }
 
-/// Routes of the program that runs a member, beside those of the API.
+/// Additional HTTP routes from the program that runs a member, beside the routes of the API.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
-    /// On the metrics listeners that only this machine can reach.
+    /// The routes for the metrics listeners that only this machine can reach.
     pub local: Router,
-    /// For other members.
+    /// The routes for the peer listeners.
     pub peers: Router,
 }
 
 impl Routes {
-    /// Returns all that a listener for other members serves beside the API.
+    /// Returns all routes that a peer listener serves beside the API: `peers`, status and repair.
     #[doc(hidden)]
     pub fn for_members(
         &self,
@@ -97,12 +98,12 @@ impl Routes {
     }
 }
 
-/// The reason for which a member stops without a request.
+/// The reason why a member stops without being asked to.
 #[derive(Debug)]
 pub enum End {
-    /// It stops for a repair, has crashed, or belongs to an old cluster.
+    /// The member stops for a repair, has crashed, or belongs to an old cluster.
     Failed(Report),
-    /// Its cluster has removed it.
+    /// The cluster has removed the member.
     Removed,
     /// The other members refuse this process, because of its data directory.
     Excluded(Exclusion),
@@ -120,15 +121,15 @@ pub async fn open_blocking<T: Send + 'static>(
 /// An open member, with its tasks and the lock of its directory. Dropping it aborts the tasks,
 /// and blocks until the store is flushed.
 pub struct Lifecycle {
-    /// Serve clients.
+    /// The tasks that serve the client listeners.
     clients: Mutex<JoinSet<()>>,
     stop_clients: CancellationToken,
-    /// Serve other members and metrics, and do the upkeep.
+    /// The tasks that serve peers and metrics, and the background tasks.
     others: Mutex<JoinSet<()>>,
     stop_others: CancellationToken,
     archiver: Arc<Archiver>,
     pub member: Member,
-    /// The repairs of the member.
+    /// The member's automatic repair state.
     pub repairs: Repairs,
     lock: Lock,
 }
@@ -206,7 +207,7 @@ impl Lifecycle {
         }
     }
 
-    /// Runs a task of the front end for as long as the member serves.
+    /// Spawns a task of the caller, which is aborted when the member stops serving.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.others.lock().spawn(boxed(task));
     }
@@ -223,8 +224,8 @@ impl Lifecycle {
         }
     }
 
-    /// Waits until the member has to stop. A repair begins, and the members follow their
-    /// StatefulSet, only while this is polled.
+    /// Waits until the member has to stop, and returns the reason. Repairs begin, and the cluster
+    /// scales with its StatefulSet, only while this future is polled.
     pub async fn ended(&self) -> End {
         let (Lifecycle { member, repairs, .. }, replica) = (self, self.member.replica());
         let set = member.peers().beacon().statefulset.get();
@@ -234,7 +235,7 @@ impl Lifecycle {
         };
         let removed = async {
             let removed = member.removed().await;
-            // A pod waits for the evidence of a raft leader, which stock etcd does not give.
+            // A pod waits for a raft leader to confirm its removal, which stock etcd does not do.
             if let Some(set) = set.filter(|_| removed.is_ok() && !replica.reader().is_compatible())
             {
                 Box::pin(scale::await_removal(set, member.peers(), replica)).await;
@@ -262,8 +263,8 @@ impl Lifecycle {
         }
     }
 
-    /// Returns when a member that is asked to stop may do so. A pod above the size of its
-    /// StatefulSet serves no more clients, and waits for [`Lifecycle::ended`].
+    /// Waits until a member that was asked to stop may do so. A pod that a scale-down drops stops
+    /// serving clients, and waits until [`Lifecycle::ended`] reports its removal.
     pub async fn await_stop(&self) {
         let (peers, replica) = (self.member.peers(), self.member.replica());
         if let Some(set) = peers.beacon().statefulset.get() {
@@ -272,7 +273,8 @@ impl Lifecycle {
         }
     }
 
-    /// Lets another voter lead, if this member does. Returns false if the time has run out.
+    /// Transfers raft leadership to another voter, if this member leads. Returns `false` on
+    /// timeout.
     pub async fn hand_over(&self, limit: Duration) -> bool {
         timeout(limit, self.member.replica().hand_over()).await.is_ok()
     }
@@ -282,8 +284,8 @@ impl Lifecycle {
         self.stop_clients.cancel();
     }
 
-    /// Waits for open requests of clients, as long as the API allows, and ends all tasks.
-    /// Other members are served until then: a write needs them.
+    /// Waits for open client requests, as long as the API allows, and then ends all tasks. Peers
+    /// are served until then, because a write needs them.
     pub async fn stop_serving(&self) {
         self.stop_clients.cancel();
         let mut clients = std::mem::take(&mut *self.clients.lock());
@@ -303,7 +305,7 @@ impl Lifecycle {
     }
 }
 
-/// The shortest lease, in seconds: one and a half election timeouts, as in etcd.
+/// Returns the minimum lease TTL, in seconds: one and a half election timeouts, as in etcd.
 pub fn lease_ttl_min(election: Duration) -> i64 {
     i64::try_from((election * 3 / 2).as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }

@@ -1,12 +1,13 @@
 //! [`Lock`]: lets one process at a time use a data directory.
 //!
-//! It is a lock of the kernel (`flock`) on the directory, which a crash releases. Other hosts of an
-//! NFS volume, and releases up to 0.3.0, see only the lock of a file. A node has that file at the
-//! top, and any other member in `member/`: `etcdutl snapshot restore` needs an empty directory.
+//! The lock is an `flock` on the directory, which a crash releases. Other hosts of an NFS volume,
+//! and releases up to 0.3.0, see only the lock on a lock file. A node has that file at the top of
+//! its data directory, and any other member in `member/`, because `etcdutl snapshot restore` needs
+//! an empty directory.
 //!
-//! Several commands can read the directory of a stopped node at the same time: they share the
-//! lock. A node that starts meanwhile waits for them. If it ended, the service manager would not
-//! start it again.
+//! Several commands can read the directory of a stopped node at the same time: they share the lock.
+//! A node that starts meanwhile waits for them, because the service manager would not restart a
+//! node that exited.
 
 use std::fs::{self, File};
 use std::io::ErrorKind::{NotADirectory, NotFound};
@@ -28,19 +29,20 @@ const RETRY_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Lock {
     data_dir: PathBuf,
-    /// Dropped before the lock is free, so that the next holder pins its own directories.
+    /// Dropped before the lock is released, so that the next holder pins its own directories.
     pins: Vec<Pin>,
     locked: Vec<File>,
 }
 
 impl Lock {
-    /// Takes the lock of a node and pins its directory, or reports the process that holds it.
+    /// Creates a node's lock file, takes the exclusive lock and pins the directory. The error names
+    /// the process that holds the lock.
     pub fn take(data_dir: &Path) -> Result<Lock, Report> {
         create_file(data_dir)?;
         Lock::hold(data_dir)?.pin(data_dir)
     }
 
-    /// Takes the lock, and changes no file.
+    /// Takes the exclusive lock without waiting, and changes no file.
     pub fn hold(data_dir: &Path) -> Result<Lock, Report> {
         Lock::try_as(data_dir, NonBlockingLockExclusive)?.ok_or_else(|| held(data_dir))
     }
@@ -56,7 +58,7 @@ impl Lock {
         Lock::wait_while(data_dir, || Ok(())).await
     }
 
-    /// Does the same as [`Lock::take`], but waits for commands that read the data directory.
+    /// Like [`Lock::take`], but waits for commands that hold the shared lock.
     pub async fn wait_for_readers(data_dir: &Path) -> Result<Lock, Report> {
         create_file(data_dir)?;
         Lock::wait_while(data_dir, || Lock::check_free(data_dir)).await
@@ -72,7 +74,7 @@ impl Lock {
         self.pins.clone()
     }
 
-    /// Moves the lock of the file into `member/`, unless the member is that of a node.
+    /// Moves the lock file into `member/`, unless the member belongs to a node.
     pub(super) fn on_opened(&mut self) {
         if !self.data_dir.join(NODE_RECORD).exists() {
             let file = create_file(&self.data_dir.join(MEMBER)).ok();
@@ -81,7 +83,8 @@ impl Lock {
         }
     }
 
-    /// Fails if another process holds the lock, and does not just read. Changes nothing.
+    /// Fails if another process holds the exclusive lock; shared locks are allowed. Changes
+    /// nothing.
     pub fn check_free(data_dir: &Path) -> Result<(), Report> {
         match Lock::try_as(data_dir, NonBlockingLockShared) {
             Ok(None) => Err(held(data_dir)),
@@ -108,7 +111,8 @@ impl Lock {
         }
     }
 
-    /// Returns `None` if another process holds the lock.
+    /// Tries to lock the directory and its lock files. Returns `None` if another process holds a
+    /// lock.
     fn try_as(data_dir: &Path, operation: FlockOperation) -> Result<Option<Lock>, Report> {
         let mut locked = Vec::new();
         // NFS gives an exclusive lock only for a file that is open for writing.
@@ -134,7 +138,7 @@ fn create_file(directory: &Path) -> Result<File, Report> {
     created.map_err(|why| disk("open the lock", &path, &why))
 }
 
-/// Returns the process that holds the lock of a file, from the kernel's list (`proc_locks(5)`).
+/// Returns the ID of the process that holds a file's lock, from `/proc/locks` (`proc_locks(5)`).
 fn holder(path: &Path) -> Option<u32> {
     let inode = format!(":{}", fs::metadata(path).ok()?.ino());
     fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
@@ -145,7 +149,8 @@ fn holder(path: &Path) -> Option<u32> {
     })
 }
 
-/// Tells whether a process has a file open. The files of another user's process are hidden.
+/// Returns whether a process may have a file open. `true` for another user's process, whose files
+/// are hidden.
 fn may_have_open(process: u32, path: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let own = id(path);

@@ -17,7 +17,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use kat_core::engine::synced::sync_directory;
 use kat_core::engine::{bolt, pinned};
 
-/// The name of the marker, and of etcd's directory of snapshots.
+/// The name of etcd's snapshot directory, which kat replaces by a marker that keeps etcd out.
 pub(crate) const SNAP: &str = "snap";
 /// The name of etcd's directory for the write-ahead log, unless `--wal-dir` names another.
 pub(crate) const WAL: &str = "wal";
@@ -25,7 +25,7 @@ const BLOCKER: &str = ".touch";
 const DB: &str = "db";
 /// The size of a new bbolt file with pages of 4 KiB. Its first row needs another page.
 const EMPTY_DB_BYTES: u64 = 16 << 10;
-/// The marker while it is written.
+/// The temporary name of the marker while it is written.
 const NEW: &str = "snap.new";
 
 const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
@@ -34,24 +34,25 @@ const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot 
                     To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
                     then etcdutl snapshot restore FILE.\n";
 
-/// Tells whether a path is the marker of any release, and has no database of etcd.
+/// Returns whether a path is kat's marker, in the form of any release, without an etcd database.
 pub(crate) fn is_marker(path: &Path) -> bool {
     path.is_file() || path.join(BLOCKER).is_dir() && !has_database(path)
 }
 
-/// Tells whether a `snap` directory has a database of etcd. An empty one in a marker is none.
+/// Returns whether a `snap` directory has an etcd database. An empty database in a marker does not
+/// count.
 pub(crate) fn has_database(snap: &Path) -> bool {
     snap.join(DB).exists() && !has_empty_database(snap)
 }
 
-/// Tells whether a marker has a database that is a regular file, and is known to be empty.
+/// Returns whether a marker has a database that is a regular file, and is known to be empty.
 fn has_empty_database(snap: &Path) -> bool {
     let path = snap.join(DB);
     let Ok(found) = path.symlink_metadata() else { return false };
     let refuse_row = |_: &[u8], _: &[u8], _: &[u8]| Err(io::ErrorKind::AlreadyExists.into());
     let has_no_row = || match File::open(&path) {
         Ok(file) => bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
-        // The tool has run as root.
+        // etcd's tool ran as root, so only the file's size can be checked.
         Err(why) => why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_DB_BYTES,
     };
     snap.join(BLOCKER).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
@@ -69,7 +70,7 @@ pub(crate) fn ensure(member_dir: &Path) {
         }
         return;
     }
-    // Only an empty directory goes, which a deployment has prepared for etcd.
+    // Removes `wal` only if it is empty, as a deployment prepares it for etcd.
     pinned::remove_dir(member_dir.join(WAL)).ok();
     let create = || {
         if !path.is_file() {
@@ -86,7 +87,7 @@ pub(crate) fn ensure(member_dir: &Path) {
 }
 
 /// Renames etcd's `snap` directory, and puts the marker in its place. Both happen in one step if
-/// the file system can exchange names; otherwise [`ensure`] does the second one.
+/// the file system can exchange names; otherwise [`ensure`] writes the marker later.
 pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result<()> {
     let (snap, aside) = (member_dir.join(SNAP), member_dir.join(new_name));
     if is_marker(&aside) {
@@ -114,7 +115,8 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
     sync_directory(member_dir)
 }
 
-/// Puts a directory in the place of the marker, which gets its name or is removed.
+/// Replaces the marker by the directory `name`. The marker then has that name, or is removed if the
+/// file system cannot exchange names.
 pub(crate) fn exchange_for(member_dir: &Path, name: &str) -> io::Result<()> {
     let (snap, directory) = (member_dir.join(SNAP), member_dir.join(name));
     if exchange(&directory, &snap).is_err() {
@@ -129,7 +131,7 @@ fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, &*one, CWD, &*other, RenameFlags::EXCHANGE)?)
 }
 
-/// Writes a marker beside its place.
+/// Writes a marker under its temporary name, and returns its path.
 fn prepare(member_dir: &Path) -> io::Result<PathBuf> {
     let new = member_dir.join(NEW);
     remove(&new).and_then(|()| write(&new)).map(|()| new)

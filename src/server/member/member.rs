@@ -37,7 +37,7 @@ const ENGINE_FILE: &str = "CURRENT";
 pub(super) const LOG_ENGINE: engine::Options =
     engine::Options { families: LOG_FAMILIES, wal: true };
 
-/// The pause before a member proposes its name again.
+/// The pause before a member tries again to publish its name and client URLs.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a removed member continues to run, as in etcd.
@@ -50,11 +50,11 @@ pub struct Member {
     peers: Transport,
     api: Api,
     observer: Arc<Observer>,
-    /// The directory `member`.
+    /// The path of the directory `member` in the data directory.
     place: PathBuf,
 }
 
-/// Creates a member without keys.
+/// Creates the raft log and an empty store of a new member in a data directory.
 pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     staging::create(data_dir, |directory| {
         let engines = engines(directory)?;
@@ -71,14 +71,15 @@ pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     })
 }
 
-/// Makes the commands of a new member differ from those of an earlier one with the same ids, so
-/// that their clusters can be told apart. The number is small, because every command holds it.
+/// Gives a new member a random first boot number. Its commands then differ from those of an earlier
+/// member with the same IDs, so that their clusters can be told apart. The number is small, because
+/// every command holds it.
 pub fn randomize_boot(engines: &Engines) {
     let random = getrandom::u64().expect("the system has random numbers");
     set_first_boot(&*engines.log, random % (1 << 20));
 }
 
-/// Creates a member of a new cluster, whose store is made of a snapshot.
+/// Creates a member of a new cluster, whose store is imported from a snapshot file.
 pub fn create_from(
     data_dir: &Path,
     identity: Identity,
@@ -90,9 +91,8 @@ pub fn create_from(
     })
 }
 
-/// Prepares the connections of a member to others. Before the member is opened, other
-/// members can be asked for their cluster. The connections come from the local address, if
-/// there is one.
+/// Creates the peer transport. It can query peers for their cluster before the member is opened.
+/// `local` is the source address of the connections, if given.
 pub fn transport(tls: Option<ClientTls>, local: Option<IpAddr>) -> Result<Transport, Report> {
     Transport::new(TransportOptions { tls, local }).map_err(|why| {
         Kind::IO.report("cannot start the peer transport thread", "start again").because(why)
@@ -104,8 +104,8 @@ pub fn etcd_limits(api: &api::Options) -> Limits {
     Limits { ttl_min: api.lease_ttl_min, learners_max: api.learners_max }
 }
 
-/// Returns the options of raft and the store that go with those of an API. The election timeout
-/// is ten heartbeats.
+/// Returns the raft and store options that match the given API options. The election timeout is ten
+/// heartbeats.
 pub fn replica_options(api: &api::Options, quota_bytes: i64) -> Options {
     Options {
         timings: Timings {
@@ -150,7 +150,7 @@ fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report
     Ok((Arc::new(log), Arc::new(stores(place))))
 }
 
-/// Does the same, and returns the engines.
+/// Opens the engines of an existing member without changing any file.
 pub(super) fn inspect_engines(place: &Path) -> Result<Engines, Report> {
     let (log, states) = inspect(place)?;
     Ok(Engines { log, states })
@@ -163,8 +163,8 @@ impl AsRef<Replica> for Member {
 }
 
 impl Member {
-    /// Refuses a damaged member as [`Member::open`] does, and changes no file. This blocks for
-    /// about as long. The caller holds the lock of the directory.
+    /// Checks a member for damage as [`Member::open`] does, and changes no file. Blocks for about
+    /// as long as `open`. The caller holds the lock of the directory.
     pub fn check(data_dir: &Path) -> Result<(), Report> {
         let place = data_dir.join(MEMBER);
         let check = |engines| check_engines(&engines).map_err(|why| why.report(&place));
@@ -198,14 +198,14 @@ impl Member {
         Ok(Member { threads, replica, peers, api, observer, place })
     }
 
-    /// Gives the cluster of a member that does not run another id: its other members cannot
-    /// connect any more. This blocks.
+    /// Changes the cluster ID of a stopped member, so that its former peers can no longer connect.
+    /// This blocks.
     pub fn rename_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), Report> {
         let place = data_dir.join(MEMBER);
         rename_cluster(&engines(&place)?, cluster).map_err(|why| why.report(&place))
     }
 
-    /// Connects the member to the others, from now on.
+    /// Attaches the member to the peer transport, so that it exchanges raft messages from now on.
     pub fn connect(&self) {
         self.peers.attach(self.replica.clone());
         let place = self.place.clone();
@@ -259,8 +259,8 @@ impl Member {
         }
     }
 
-    /// Publishes these peer URLs if the member has none, which is so after it was removed and
-    /// then forced a new cluster.
+    /// Publishes `peer_urls` if the member has none, which happens after it was removed and then
+    /// forced a new cluster.
     pub(crate) async fn ensure_peer_urls(&self, peer_urls: &[String]) -> Result<(), Report> {
         let (member, members) = (self.id().0, self.replica.reader().members());
         if !members.iter().any(|row| row.id == member && row.peer_ur_ls.is_empty()) {
@@ -273,8 +273,8 @@ impl Member {
         })
     }
 
-    /// Returns a failure once this member cannot have a quorum, because the others have its
-    /// cluster id but another history.
+    /// Waits until this member cannot have a quorum because its peers have the same cluster ID but
+    /// another history, and returns the error.
     pub(crate) async fn diverged(&self) -> Report {
         let what = "this member and the others were not bootstrapped or restored together";
         let fix = "nothing was changed; decide which data the cluster is to have.\n\
@@ -285,11 +285,12 @@ impl Member {
         Kind::EXCLUDED.report(what, fix).because(self.peers.diverged().await)
     }
 
-    /// Returns when the member was removed from its cluster, after a pause in which the
-    /// other members learn of it. They tell a member that has not received its removal.
+    /// Waits until the member is removed from its cluster, and then pauses so that the other
+    /// members learn of the removal. A member that has not received its removal entry learns of it
+    /// from its peers.
     ///
     /// # Errors
-    /// They refuse this process, because of the data directory that it has.
+    /// The peers refuse this process because of its data directory.
     pub async fn removed(&self) -> Result<(), Exclusion> {
         let why = tokio::select! {
             () = self.replica.removed() => Exclusion::Removed,
@@ -308,8 +309,8 @@ impl Member {
         replica.ready().await?;
         let me = self.id().0;
         let row = replica.reader().members().into_iter().find(|member| member.id == me);
-        // A new member has not received the store yet. A proposal would be in that store, and
-        // its caller would learn nothing of it.
+        // A new member has not received its snapshot yet. A proposal would arrive inside that
+        // snapshot, and its caller would get no result.
         let row = row.ok_or(Unavailable::NotProposed)?;
         if row.name != name || row.client_ur_ls != client_urls {
             let attributes = MemberAttributes {
@@ -320,7 +321,7 @@ impl Member {
             let request = Request::MemberAttributes(attributes);
             replica.propose(&Caller::default(), request).await?;
         }
-        // Later the raft leader changes it in `versions.rs`.
+        // Sets the first cluster version. Later the raft leader updates it in `versions.rs`.
         if replica.reader().cluster_version().is_none() {
             if !replica.status().is_leader {
                 return Err(Unavailable::TimedOut.into());
@@ -330,8 +331,8 @@ impl Member {
         Ok(replica.linearize().await?)
     }
 
-    /// Saves the contents of files that were deleted just now. A caller that does not wait for the
-    /// end of [`Member::stop`] needs this first.
+    /// Saves the contents of store or log files that another program has just deleted. A caller
+    /// that does not wait for the end of [`Member::stop`] must call this first.
     pub(crate) async fn save_lost_files(&self) {
         if self.replica.stall().is_none() {
             self.threads.guard().check().await;

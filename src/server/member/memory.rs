@@ -1,8 +1,9 @@
 //! Sets the memory limit of the process, and warns when a member comes near it.
 //!
-//! Caches and queues follow the limit (`core/budget.rs`). The index does not: it holds every key.
-//! The memory in use is the anonymous memory of the process. Its resident size includes the pages
-//! of the program, and a cgroup's own count the page cache: the kernel frees both when it must.
+//! Caches and queues are scaled to the limit (`core/budget.rs`). The key index is not: it holds
+//! every key. The memory in use is the anonymous memory of the process. The resident size also
+//! includes the program's pages, and a cgroup's usage includes the page cache, but the kernel frees
+//! both when it must.
 
 use std::sync::{LazyLock, Once, OnceLock};
 use std::time::Duration;
@@ -20,13 +21,14 @@ use kat_proto::units::size;
 use kat_wire::api::Api;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// A warning is logged again only after so many checks without it: memory comes and goes with load.
+/// The number of checks without a shortage before the same warning is logged again. Memory use
+/// rises and falls with load.
 const QUIET_CHECKS: u32 = 150;
 
-/// How fast a load may take memory: 2 MiB in a millisecond.
+/// The assumed maximum growth of memory use under load, in bytes per millisecond.
 const GROWTH_BYTES_MAX: u64 = 2 << 20;
 
-/// The last setting of a member in this process that was not the default.
+/// The most recent non-default memory limit that a member in this process was started with.
 static SETTING: Mutex<MemoryLimit> = Mutex::new(MemoryLimit::Auto);
 static CGROUPS: LazyLock<Cgroups> = LazyLock::new(Cgroups::own);
 static ON_PRESSURE: OnceLock<fn(bool)> = OnceLock::new();
@@ -37,11 +39,11 @@ static ON_PRESSURE: OnceLock<fn(bool)> = OnceLock::new();
 struct Memory {
     used_bytes: u64,
     limit_bytes: Option<u64>,
-    /// An estimate.
+    /// The estimated size of the key index, in bytes.
     index_bytes: u64,
 }
 
-/// A shortage of memory.
+/// A warning about a memory shortage, for the log and the status.
 #[derive(Debug, PartialEq)]
 struct Warning {
     event: &'static str,
@@ -49,7 +51,7 @@ struct Warning {
     fix: &'static str,
 }
 
-/// Sets the memory limit of the process. A front end calls it before it opens its member.
+/// Sets the memory limit of the process. Call it before a member is opened.
 pub fn limit_memory(setting: MemoryLimit) {
     if setting != MemoryLimit::Auto {
         *SETTING.lock() = setting;
@@ -72,13 +74,15 @@ fn read_limit() {
     }
 }
 
-/// Names the function that learns whether the process uses more than two thirds of its limit. The
-/// allocator keeps freed memory for a while, which is faster, and can double the peak of a load.
+/// Registers a callback that is told whether the process uses more than two thirds of its memory
+/// limit. The allocator keeps freed memory for a while, which is faster, but can double the peak
+/// under load.
 pub fn on_memory_pressure(notify: fn(bool)) {
     ON_PRESSURE.get_or_init(|| notify);
 }
 
-/// Reads the resident size more often the nearer it is to the threshold.
+/// Polls the resident size, more often the nearer it is to two thirds of the limit, and calls
+/// `notify` while it is above that threshold and once when it falls below.
 fn watch_pressure(notify: fn(bool)) {
     let mut was_high = false;
     loop {
@@ -99,7 +103,8 @@ pub(super) fn add_to_status(observer: &Observer, api: &Api, replica: Replica) {
     observer.add(move |notes| Memory::of(&replica).note(notes));
 }
 
-/// Follows the limit, which can change while a container runs, and logs warnings. It never returns.
+/// Rereads the memory limit, which can change while a container runs, and logs warnings. Never
+/// returns.
 pub(super) async fn run(replica: Replica) {
     let (mut known, mut logged, mut quiet) = (None, None, 0);
     loop {
@@ -146,7 +151,8 @@ impl Memory {
         }
     }
 
-    /// The text continues a sentence about the member.
+    /// Returns a warning if the index exceeds half of the limit, or memory use reaches 80% of it.
+    /// The text lacks its subject, the member.
     fn warning(&self) -> Option<Warning> {
         let limit = self.limit_bytes?;
         let (used, index, of) = (size(self.used_bytes), size(self.index_bytes), size(limit));

@@ -16,16 +16,16 @@
 //! - `marker.rs`: prevents stock etcd from starting on the directory.
 //! - `stock.rs`: refuses data of stock etcd that is not taken over.
 //! - `overwritten.rs`: explains a directory over which a backup was copied.
-//! - `lifecycle.rs`: serves the listeners, runs the tasks, hands over and stops.
+//! - `lifecycle.rs`: serves the listeners, runs the tasks, transfers leadership and stops.
 //! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
 //!   written.
 //! - `revisions.rs`: chooses the revision after a restore or a recovery.
 //! - `quota.rs`: derives the default quota from the disk.
 //! - `versions.rs`: negotiates the cluster version.
-//! - `memory.rs`: sets the memory limit, and warns when it comes near.
+//! - `memory.rs`: sets the memory limit, and warns when memory use approaches it.
 //! - `status/`: observes the members for the status; `queries.rs` serves all commands.
 //! - `monitor.rs`: logs alarms and a lost quorum.
-//! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
+//! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` reports those closed to new keys.
 //! - `top.rs`: merges the load of all members.
 //! - `scrub/`: reads all files, and compares the stores, once a day.
 //! - `archive/`: writes the archive, and serves `history` and `undo`.
@@ -34,7 +34,7 @@
 //! - `salvage.rs`: reads what is intact of a damaged member.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
 //!
-//! Deliberately not here: the configuration, and the keys under `/kat/`.
+//! The configuration and the keys under `/kat/` are not handled in this module.
 
 pub mod archive;
 mod closed_prefixes;

@@ -2,7 +2,7 @@
 //!
 //! Both conditions are logged when they begin and when they end. A lost quorum is also
 //! logged once a minute while it lasts; an alarm is not, because every write fails with
-//! it. Deliberately not here: any attempt to resolve the condition.
+//! the alarm. This module does not try to resolve either condition.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmType};
 
-/// How often the member is checked.
+/// How often the member's alarms and raft leader are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a member may have no raft leader before its quorum counts as lost.
 const ELECTION_MAX: Duration = Duration::from_secs(5);
@@ -22,13 +22,13 @@ const REMIND_EVERY: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 struct Monitor {
     alarms: Vec<AlarmMember>,
-    /// Since when there is no raft leader.
+    /// The time since which there is no raft leader, measured from the monitor's start.
     leaderless: Option<Duration>,
     /// When the lost quorum was last logged.
     reminded: Option<Duration>,
 }
 
-/// A change to log.
+/// A change of an alarm or of the quorum, to be logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Notice {
     Raised(AlarmMember),
@@ -81,7 +81,8 @@ fn log(notice: &Notice, replica: &Replica) {
             let sizes = replica.reader().sizes();
             let (size, quota) = (sizes.total, sizes.quota);
             if size < quota / 10 * 9 {
-                // Its agent has logged the reason, or a client has raised the alarm.
+                // The store is below its quota. The alarmed member's agent has logged the reason,
+                // or a client has raised the alarm.
                 let text = "a member is out of space: only reads and deletions are served";
                 tracing::warn!(event = "no_space", member, size, quota, "{text}");
                 return;

@@ -1,8 +1,7 @@
-//! [`Origin`]: the ids with which a member is created, and the first members of its cluster.
+//! [`Origin`]: the IDs with which a member is created, and the initial members of its cluster.
 //!
-//! All members that found a cluster derive the same ids from the same list, so none of them
-//! has to wait for another one. A member that joins a cluster has its id from that cluster,
-//! and gets all data from there.
+//! All initial members derive the same IDs from the same list, so none of them has to wait for
+//! another. A member that joins a cluster gets its ID and all data from that cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,32 +11,32 @@ use kat_core::store::stock::Release;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 
-/// Members by name, with their peer URLs.
+/// The peer URLs of members, by member name.
 pub type NamedMembers = BTreeMap<String, Vec<String>>;
 
-/// What a new member begins with.
+/// The cluster ID, member ID and initial members with which a new member is created.
 #[derive(Clone, Debug)]
 pub struct Origin {
     pub identity: Identity,
     pub genesis: Genesis,
     /// Whether the member joins a cluster that may have members of stock etcd.
     pub(crate) is_compatible: bool,
-    /// The oldest release among those, by whose rules the member applies the log that it receives.
+    /// The oldest release among the stock etcd members. The member applies the log by its rules.
     pub(crate) stock_release: Option<Release>,
 }
 
 impl Origin {
-    /// A new cluster of one member.
+    /// Returns the origin of the only member of a new cluster.
     pub fn alone(name: &str, peer_urls: Vec<String>, token: &str) -> Origin {
         let id = MemberId::derived(&peer_urls, token);
         let members = NamedMembers::from([(name.to_owned(), peer_urls)]);
         Origin::founded(id, &members, token)
     }
 
-    /// A new cluster of these members, of which one has the id `own`. The token
+    /// Returns the origin of the initial member `own` in a new cluster of `members`. The token
     /// distinguishes clusters with the same URLs.
     pub(crate) fn founded(own: MemberId, members: &NamedMembers, token: &str) -> Origin {
-        // As in etcd, founders have their names before they start.
+        // As in etcd, initial members have their names before they start.
         let row = |(name, urls): (&String, &Vec<String>)| pb::Member {
             id: MemberId::derived(urls, token).0,
             name: name.clone(),
@@ -54,8 +53,8 @@ impl Origin {
         }
     }
 
-    /// A member that an existing cluster has added under this id. Its log and its store are
-    /// empty until the raft leader has sent it everything.
+    /// Returns the origin of a member that an existing cluster has added with the ID `own`. Its log
+    /// and its store are empty until the raft leader has sent it everything.
     pub fn joined(own: MemberId, cluster: ClusterId) -> Origin {
         let (index, term) = (LogIndex(0), Term(0));
         Origin {

@@ -9,7 +9,8 @@ use std::path::Path;
 use super::data_dir::LOG;
 use crate::errors::{Report, quoted};
 
-/// Gives a report of damage that cause, if the files of a member show it.
+/// Rewrites a damage report to say that a backup was copied over the member, if its files show
+/// that.
 pub(super) fn explain(place: &Path, report: Report) -> Report {
     let directories = fs::read_dir(place).into_iter().flatten().flatten().map(|it| it.path());
     if !report.is_damage() || !directories.into_iter().any(|it| has_two_ages(&it)) {
@@ -28,8 +29,8 @@ pub(super) fn explain(place: &Path, report: Report) -> Report {
     Report { what, fix, ..report }
 }
 
-/// Tells whether a directory has a later manifest of RocksDB than the current one, or a segment of
-/// the log that is open although two later ones exist or it was sealed.
+/// Returns whether a directory has a later RocksDB manifest than the current one, or an open log
+/// segment that was also sealed or is two or more segments older than another open one.
 fn has_two_ages(directory: &Path) -> bool {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = Vec::from_iter(files.filter_map(|it| it.file_name().into_string().ok()));

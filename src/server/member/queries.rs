@@ -1,4 +1,4 @@
-//! The query `all`, with which a command asks every member through one of them.
+//! The query `all`, with which a command queries every member through one member.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use serde_json::Value;
 
 use kat_wire::transport::{Answered, Transport};
 
-/// The longest time that a member waits for the others.
+/// The upper bound on the per-member timeout of the query `all`.
 const LIMIT_MAX: Duration = Duration::from_secs(3600);
 
-/// The arguments of the query `all`, which asks another query of every member.
+/// The arguments of the query `all`, which forwards another query to every member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForAll {
-    /// The name of that query.
+    /// The name of the forwarded query.
     pub name: String,
-    /// Its arguments.
+    /// The arguments of the forwarded query.
     pub arguments: Value,
-    /// The time that each member has.
+    /// The timeout for each member's response.
     pub limit: Duration,
 }
 
-/// Registers the query.
+/// Registers the query `all`.
 pub(super) fn register(transport: &Transport) {
     let own = transport.clone();
     transport.queries().register("all", move |ForAll { name, arguments, limit }| {

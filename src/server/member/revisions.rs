@@ -1,20 +1,23 @@
 //! Chooses the revision at which a cluster continues after it has lost writes.
 //!
-//! A watcher that resumes must get `compacted`, so the revision must exceed all that clients have
-//! seen. Nothing may remember that one: the same snapshot can be restored twice. So it follows the
-//! clock, and stays below 10^14, from where Lua's clients round it.
+//! A watcher that resumes must get `compacted`, so the revision must exceed every revision that
+//! clients have seen. No record of the highest one may survive, and the same snapshot can be
+//! restored twice. So the revision is derived from the clock. It stays below 10^14, from which Lua
+//! clients round it.
 
 use jiff::Timestamp;
 
-/// 2026-01-01, in seconds since 1970.
+/// The time from which revisions are counted: 2026-01-01, in seconds since 1970.
 const EPOCH: i64 = 1_767_225_600;
-/// More than a cluster writes on average.
+/// The rate at which the clock-derived revision grows: more than a cluster writes on average.
 const REVISIONS_PER_SECOND: i64 = 10_000;
-/// What is added if the clock is behind the store, and the least for a store that was never raised.
+/// The revisions added if the clock-derived revision is not above the store's. It is also the
+/// minimum increase for a store that was never raised.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 const CLOCKED_MAX: i64 = 10_i64.pow(13);
 
-/// Returns the revision that follows `revision` after a loss at the time `now`.
+/// Returns the revision at which a store that has `revision` continues after a loss of writes at
+/// the time `now`.
 pub fn revision_after_loss(revision: i64, now: Timestamp) -> i64 {
     let clocked = ((now.as_second() - EPOCH) * REVISIONS_PER_SECOND).min(CLOCKED_MAX);
     match revision.max(2 * REVISIONS_SKIPPED) < clocked {

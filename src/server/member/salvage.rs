@@ -19,14 +19,14 @@ use kat_core::engine::{Damage, Generations as _, RaftLog, RocksGenerations, engi
 use kat_core::replica::apply_remains;
 use kat_core::store::{self, Losses, Reader, Store, key_text};
 
-/// A store that may lack acknowledged writes.
+/// The intact keys of a damaged member, as a store that may lack acknowledged writes.
 pub struct Salvaged {
     pub reader: Reader,
     /// The damage, the revision of the store, and what may be missing, as text for the operator.
     pub warning: String,
-    /// The reason for which the member does not open, if keys are lost or in doubt.
+    /// The error with which the member failed to open, if keys are lost or in doubt.
     pub loss: Option<Report>,
-    /// Removed after the store is closed: fields are dropped in their order.
+    /// The temporary directory. It is the last field, so it is removed after the store is closed.
     _copy: TempDir,
 }
 
@@ -35,7 +35,7 @@ impl Salvaged {
     /// `refusal`. This blocks, and changes nothing there. The caller holds the lock.
     ///
     /// # Errors
-    /// The refusal, if nothing can be saved; or a temporary directory without space.
+    /// `refusal`, if nothing can be salvaged; or the temporary directory has no space.
     pub fn open(dir: &Path, options: &store::Options, refusal: Report) -> Result<Salvaged, Report> {
         let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
         let is_damage = refusal.is_damage() || cause.contains("Input/output error");
@@ -100,7 +100,8 @@ fn replay(store: &mut Store, member_dir: &Path, losses: &mut Losses) -> Option<S
     (!store.reader().members().is_empty()).then_some(missing)
 }
 
-/// Lists the losses of a store that had the revision `newest`, one on each line.
+/// Describes the lost keys, entries and revisions, one per line. `newest` is the store's revision
+/// before the log was replayed.
 fn describe(keys: &[Vec<u8>], losses: &Losses, newest: i64) -> String {
     let mut text = String::new();
     for key in keys {

@@ -4,9 +4,9 @@
 //! retention compacts all the same. Earlier releases ignore the file. A file that is missing,
 //! damaged or of another cluster only delays the next compaction by one period.
 //!
-//! The file holds ages, and the time of day at which it was written. While the member runs, the
-//! monotonic clock ages the samples. The time of day only says for how long it was stopped, so a
-//! machine whose clock begins in 1970 loses that time and no more.
+//! The file holds the samples' ages, and the wall-clock time at which it was written. While the
+//! member runs, the monotonic clock ages the samples. The wall clock only measures how long the
+//! member was stopped, so a machine whose clock begins in 1970 loses that time and no more.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -21,17 +21,18 @@ use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
-/// The name of the file, in the directory of the member.
+/// The name of the file with the revision samples, in the member's directory.
 pub(crate) const NAME: &str = "revision-times";
 
-/// The most samples in a period. Those of a longer period are further apart.
+/// The maximum number of samples per retention period. A longer period has wider spacing.
 const SAMPLES_MAX: u32 = 2000;
 
-/// The beginning of 2020, in milliseconds. An earlier time of day is that of a clock that is not
-/// set yet, and says nothing about the time since.
+/// The beginning of 2020, in milliseconds since 1970. An earlier wall-clock time comes from a clock
+/// that is not set yet, and says nothing about elapsed time.
 const CLOCK_MIN: i64 = 1_577_836_800_000;
 
-/// The samples of a member, and their file.
+/// Samples of the store's revision over time, for periodic compaction, and the file that keeps
+/// them.
 pub(super) struct SampleFile {
     path: PathBuf,
     cluster: u64,
@@ -49,14 +50,14 @@ impl SampleFile {
         let text = text.ok().and_then(Result::ok).unwrap_or_default();
         let mut samples =
             Samples::decode(&text, cluster, Timestamp::now().as_millisecond()).unwrap_or_default();
-        // A store that was put back writes those revisions again.
+        // A store that was rolled back will write the later revisions again.
         let newest = replica.reader().revision();
         samples.0.retain(|(_, revision)| *revision <= newest);
         SampleFile { path, cluster, opened: Instant::now(), samples, has_failed: false }
     }
 
-    /// Records a revision, at most once in `pace`. Returns the newest one that is older than
-    /// `period`.
+    /// Records a revision, at most once per `pace`. Returns the newest sampled revision that is
+    /// older than `period`.
     pub(super) async fn record(
         &mut self,
         revision: i64,
@@ -92,7 +93,8 @@ fn millis(duration: Duration) -> i64 {
 struct Samples(VecDeque<(i64, i64)>);
 
 impl Samples {
-    /// Adds a sample, unless the last one has the same revision or is too young.
+    /// Adds a sample, unless the last sample has the same revision or is younger than `spacing`.
+    /// Returns whether the sample was added.
     fn add(&mut self, now: i64, revision: i64, spacing: i64) -> bool {
         let follows = |(at, last): &(i64, i64)| *last < revision && now - at >= spacing;
         let is_new = self.0.back().is_none_or(follows);
@@ -109,8 +111,8 @@ impl Samples {
         self.0.front().map(|(_, revision)| *revision)
     }
 
-    /// A line with the checksum of the rest, one with the cluster and the time of day, and one for
-    /// each sample with its age and its revision.
+    /// Encodes the samples as text: a line with the checksum of the rest, a line with the cluster
+    /// ID and the wall-clock time, and a line for each sample with its age and revision.
     fn encode(&self, now: i64, cluster: u64, time_of_day: i64) -> String {
         let lines = self.0.iter().map(|(at, revision)| format!("{} {revision}\n", now - at));
         let body = format!("{cluster:x} {time_of_day}\n{}", lines.collect::<Vec<_>>().concat());

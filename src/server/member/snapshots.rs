@@ -3,8 +3,8 @@
 use crate::errors::{Kind, Report};
 use kat_wire::transport::Transport;
 
-/// Returns a failure once this learner has given up: each attempt costs the leader a transfer of
-/// its whole store.
+/// Waits until this learner has given up on the leader's snapshots, and returns the error. It gives
+/// up because each attempt costs the leader a transfer of its whole store.
 pub async fn cannot_catch_up(peers: &Transport) -> Report {
     let why = peers.gave_up_on_snapshots().await;
     let fix = "remove the cause, and start this learner again; the voters are not affected. With \

@@ -1,8 +1,9 @@
 //! Announces the release of the stock members to the kat members of a compatible cluster.
 //!
-//! Releases of etcd give some entries different results, and kat follows the one beside it
-//! (`store/stock/releases.rs`). The cluster version does not do: it has no patch number, and it
-//! stays behind while a kat member leads. Any kat member announces, because stock etcd may lead.
+//! Releases of etcd give some entries different results, and kat follows the release that runs
+//! beside it (`store/stock/releases.rs`). The cluster version is not enough: it has no patch
+//! number, and it is not raised while a kat member leads. Any kat member announces, because stock
+//! etcd may lead.
 
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ use tokio::time::sleep;
 use kat_core::replica::Replica;
 use kat_wire::api::Transport;
 
-/// How often the releases of the connected members are looked at. That sends no request.
+/// How often the releases of the connected peers are checked. The check sends no request.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The pause after an announcement. In a partition, two members may see different releases.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Announces each release that changes the rules, until the migration is finished.
+/// Announces the oldest stock etcd release through raft whenever it changes how entries are
+/// applied, until the migration is finished.
 pub(super) async fn run(replica: Replica, peers: Transport) {
     while replica.reader().is_compatible() {
         let release = peers.oldest_stock_release();

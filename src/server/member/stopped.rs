@@ -1,4 +1,4 @@
-//! [`StoppedMember`]: the store of a member that no process runs, to read.
+//! [`StoppedMember`]: read-only access to the store of a member that is not running.
 //!
 //! The storage engine writes files when it opens a store, and the operator may want to see the
 //! data directory exactly as it is: before a recovery, or because it is damaged. So the member
@@ -35,22 +35,22 @@ use kat_proto::ids::{LogIndex, Term};
 
 /// The extension of RocksDB's tables. Like sealed segments, they never change.
 const TABLE: &str = "sst";
-/// The beginning of the names of files that say what the engine did, and hold no data.
+/// The name prefix of RocksDB's diagnostic log files, which hold no data.
 const ENGINE_LOG: &str = "LOG";
-/// A directory in memory, for copies that the temporary directory does not take.
+/// A directory in memory, for copies that do not fit in the temporary directory.
 const IN_MEMORY: &str = "/dev/shm";
 
-/// The store of a member that no process runs.
+/// The store of a member that is not running, opened for reading in a temporary copy.
 pub struct StoppedMember {
     /// The store, with every write in the raft log that may have been acknowledged.
     pub reader: Reader,
     /// The ids of the cluster and the member.
     pub identity: Identity,
-    /// The last entry of the raft log, which may not be committed, and its term.
+    /// The index and term of the raft log's last entry, which may not be committed.
     pub last: (LogIndex, Term),
-    /// The term that the member is in: it may have voted in a later one than that of the entry.
+    /// The member's current term, which may be later than the term of its last entry.
     pub term: Term,
-    /// Removed after the store is closed: fields are dropped in their order.
+    /// The temporary directory. It is the last field, so it is removed after the store is closed.
     _copy: TempDir,
 }
 
@@ -70,7 +70,7 @@ impl StoppedMember {
             let again = read_in(Path::new(IN_MEMORY), &place, options);
             again.map_err(|second| if second.is_damage() { second } else { first })
         });
-        // Nothing is written to the disk of the member, so that one is not full.
+        // Nothing is written to the member's disk, so it is the temporary directory that is full.
         let read =
             read.map_err(|why| if why.is(Kind::NO_SPACE) { no_room(&temporary) } else { why });
         // A node that has started meanwhile may have changed files while they were read.
@@ -78,8 +78,8 @@ impl StoppedMember {
     }
 }
 
-/// Works on a copy of the engines of a member, in which nothing is applied. This blocks. The caller
-/// holds the lock of the directory.
+/// Runs `work` on a temporary copy of a member's engines, without applying any entry. This blocks.
+/// The caller holds the lock of the directory.
 pub fn with_engines<T>(
     data_dir: &Path,
     work: impl FnOnce(&Engines) -> Result<T, Report>,
@@ -94,7 +94,7 @@ pub fn with_engines<T>(
     done.map_err(|report| about(report, copy.path(), &place))
 }
 
-/// Reads a member in a temporary directory below another one.
+/// Reads a member from a temporary copy that is made below `parent`.
 fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMember, Report> {
     let copy = copy_to(parent, place, &[LOG, STATE]);
     let copy = copy.map_err(|why| disk("copy files of", place, &why))?;
@@ -120,8 +120,8 @@ fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
     Ok(StoppedMember { reader, identity, last, term, _copy: copy })
 }
 
-/// Returns the text of a panic as an error. The engine panics when it reads damaged data, which
-/// must end a node, but not a command that looks for the damage.
+/// Runs `work`, and returns the message of a panic as an error. The engine panics when it reads
+/// damaged data, which must end a node, but not a command that looks for the damage.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let hook = Arc::new(panic::take_hook());
     let (here, of_others) = (thread::current().id(), Arc::clone(&hook));
@@ -136,21 +136,22 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     done.map_err(|payload| Panic::of(&*payload).text)
 }
 
-/// Names the member's own files in an error, and not the copies.
+/// Replaces the temporary copy's path in an error by the path of the member's own files.
 fn about(report: Report, copy: &Path, place: &Path) -> Report {
     let (copy, place) = (copy.display().to_string(), place.display().to_string());
     let why = report.why.map(|why| why.replace(&copy, &place));
     Report { what: report.what.replace(&copy, &place), why, ..report }
 }
 
-/// Does the same as [`copy_to`] in any directory: a container may have no temporary one.
+/// Runs [`copy_to`] in the temporary directory, or else in memory: a container may have no
+/// temporary directory.
 pub(super) fn copy_anywhere(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
     copy_to(&env::temp_dir(), place, engines)
         .or_else(|_| copy_to(Path::new(IN_MEMORY), place, engines))
 }
 
-/// Makes a directory with links to the tables of some engines of a member, and copies of their
-/// other files. What stock etcd has left beside them may be large, and is not needed.
+/// Makes a temporary directory with links to the immutable files of the named engines, and copies
+/// of their other files. Files that stock etcd has left are skipped, because they may be large.
 fn copy_to(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
     let copy = tempfile::Builder::new()
         .prefix("kat-agent-")

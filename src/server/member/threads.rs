@@ -4,7 +4,7 @@ use super::guard::Guard;
 use kat_core::replica::Running;
 use kat_wire::api::Transport;
 
-/// The threads of an open member. Dropping them blocks until the store is flushed.
+/// The threads of an open member. Dropping this stops them, and blocks until the store is flushed.
 pub(super) struct Threads(Option<(Running, Guard, Transport)>);
 
 impl Threads {

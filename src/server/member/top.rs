@@ -17,33 +17,33 @@ pub use kat_wire::api::By;
 use kat_wire::api::{Client, Counts, Load, LoadEntry, LoadReport};
 use kat_wire::transport::{Answered, Transport};
 
-/// How long a member may take to answer; then the table is made without it.
+/// The timeout for a member's load report. After it, the table is made without that member.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The rows of a table unless the query asks for another number.
+/// The default number of rows in the result of `top`.
 const ROWS: usize = 20;
 
-/// The arguments of the query.
+/// The arguments of the query `top`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
-    /// What the rows are.
+    /// The dimension by which calls are grouped into rows.
     pub by: By,
-    /// The most rows.
+    /// The maximum number of rows; 20 by default.
     pub limit: Option<usize>,
 }
 
-/// The load of a cluster.
+/// The response to the query `top`: the load of the whole cluster in the last minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Top {
-    /// What the rows are.
+    /// The dimension by which calls are grouped into rows.
     pub by: By,
-    /// The length of the period: a minute, or less if all members have started since.
+    /// The length of the measured period in seconds: 60, or less if all members have started since.
     pub seconds: f64,
     /// Whether a member had too many clients or keys to count all calls.
     pub estimate: bool,
-    /// The members that have answered.
+    /// The names of the members whose load is included.
     pub members: Vec<String>,
     /// The members whose load is not included.
     pub missing: Vec<Missing>,
@@ -51,55 +51,55 @@ pub struct Top {
     pub rows: Vec<Row>,
 }
 
-/// A member that has not answered, or cannot.
+/// A member whose load is missing from the result of `top`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Missing {
-    /// Its name, or else its id.
+    /// The member's name, or else its ID.
     pub member: String,
-    /// Why.
+    /// The reason why the member's load is missing.
     pub reason: String,
 }
 
-/// A row of the table. Of the key, the operation and the client, those that do not define the row
-/// are the ones with most of its work.
+/// A row in the result of `top`. Where the grouping leaves the key, operation or client open, the
+/// row shows the one with most of the row's work.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Row {
-    /// The prefix or key; empty for all keys, and none for calls without keys.
+    /// The prefix or key; empty for all keys, and `None` for calls without keys.
     pub key: Option<String>,
-    /// Whether a row of keys or watches is about all keys that begin so.
+    /// Whether `key` is a prefix instead of a single key, in a row of keys or watches.
     pub range: bool,
-    /// The operation.
+    /// The operation, such as `put`.
     pub op: String,
     /// The client: its user and its address.
     pub client: String,
-    /// Its user, or the name in its certificate.
+    /// The client's user, or the name in its certificate.
     pub user: Option<String>,
-    /// Its address.
+    /// The client's address.
     pub address: String,
-    /// The port of one of its busy connections.
+    /// The source port of one of the client's busy connections.
     pub port: Option<u16>,
-    /// How many clients are known to take part.
+    /// The number of known clients that contribute to the row.
     pub clients: usize,
-    /// The calls of the period.
+    /// The number of calls in the period.
     pub calls: u64,
-    /// Their rate. Like all rates, it is the mean of the period.
+    /// The calls per second. Like all rates, it is the mean over the period.
     pub calls_per_second: f64,
-    /// The bytes of requests.
+    /// The request bytes per second.
     pub in_bytes_per_second: f64,
-    /// The bytes of responses.
+    /// The response bytes per second.
     pub out_bytes_per_second: f64,
-    /// The keys that were read, compared, written or deleted.
+    /// The keys that were read, compared, written or deleted, per second.
     pub keys_per_second: f64,
-    /// The events that were sent to watchers.
+    /// The events that were sent to watchers, per second.
     pub events_per_second: f64,
-    /// The time within which 99 of 100 responses began.
+    /// The 99th percentile of the time until a response began, in milliseconds.
     pub p99_ms: Option<f64>,
-    /// The share of the processor time of all calls; recent work counts more.
+    /// The row's percentage of the processor time of all calls; recent work counts more.
     pub work_percent: f64,
     /// Whether the counts and rates may be too low.
     pub estimate: bool,
-    /// The members that served it.
+    /// The names of the members that served the row's calls.
     pub members: Vec<String>,
 }
 
@@ -125,7 +125,7 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
 }
 
-/// An entry of a member, with that member's name and report.
+/// One entry of a member's load report, with that member's name and the whole report.
 type Part<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
 
 fn merge(Arguments { by, limit }: Arguments, answers: &[Answered<LoadReport>]) -> Top {
@@ -156,12 +156,12 @@ fn merge(Arguments { by, limit }: Arguments, answers: &[Answered<LoadReport>]) -
     top
 }
 
-/// The keys and the operation of an entry.
+/// Returns a load entry's key, whether that key is a prefix, and its operation.
 fn subject(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
     (entry.key.as_deref(), entry.is_prefix, &entry.op)
 }
 
-/// Sums the parts of a row; `work` is that of the whole cluster.
+/// Sums the members' entries into one row. `work` is the processor time of the whole cluster.
 fn row(parts: &[Part<'_>], work: f64, estimate: bool) -> Option<Row> {
     let mut counts = Counts::default();
     let mut shares = BTreeMap::<_, u64>::new();

@@ -1,15 +1,15 @@
 //! The cluster version, which all members agree on: the oldest version among them.
 //!
-//! The raft leader asks the other members for their versions, as often as in etcd. During a
-//! downgrade the cluster version is the previous one, until the operator cancels the
-//! downgrade or older servers take over.
+//! The raft leader queries the other members for their versions, as often as in etcd. During a
+//! downgrade the cluster version is the previous one, until the operator cancels the downgrade or
+//! older servers take over.
 //!
-//! A new cluster gets the oldest version of the members that answer. A member that does not
-//! answer can only raise it later, which it never has to: it has this version or a newer one,
-//! or it is refused. etcd begins with 3.0.0 in this case.
+//! A new cluster gets the oldest version of the members that respond. A member that does not
+//! respond never has to lower the version later: it has this version or a newer one, or it is
+//! refused. etcd begins with 3.0.0 in this case.
 //!
-//! A compatible cluster keeps its version until the migration is finished: stock etcd crashes on
-//! one above its own.
+//! A cluster in the compatible phase keeps its version until the migration is finished: stock etcd
+//! crashes on a cluster version above its own.
 //!
 //! kat reports version 3.7 to the other members, and a stock leader still raises the cluster
 //! version to that of the oldest member. So once the last stock member of 3.6 is upgraded, a kat
@@ -28,7 +28,7 @@ use kat_wire::api::{FORMAT_QUERY, Transport, Version};
 
 /// How often the raft leader checks the version.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// How long a member has to answer.
+/// The timeout for a peer's version response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Registers the query with which a member asks the leader to check the version now.
@@ -54,7 +54,7 @@ pub(crate) async fn run(replica: Replica, peers: Transport) {
     }
 }
 
-/// Proposes the version and the format of the store, unless the cluster has them already.
+/// Proposes a new cluster version and store format, if all members' versions call for a change.
 pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), Failure> {
     let reader = replica.reader();
     if reader.is_compatible() && reader.cluster_version().is_some() {
@@ -79,8 +79,8 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
     replica.propose(&Caller::default(), request).await.map(|_| ())
 }
 
-/// The versions of the other members, and the newest formats that they know; `None` for those
-/// that do not answer.
+/// Returns each peer's version and the newest store format that it supports; `None` for a peer that
+/// does not respond.
 async fn others(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
     let own = replica.identity().member.0;
     let members = replica.reader().members().into_iter().filter(|member| member.id != own);
@@ -92,14 +92,14 @@ async fn others(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u3
     join_all(members.map(|member| ask(member.peer_ur_ls))).await
 }
 
-/// The format that the store gets, if all members know a newer one than it has. Until then,
-/// each of them can still be put back to its previous version.
+/// Returns the newest store format that all members support, if it is newer than `now`. Until then,
+/// each member can still be rolled back to its previous version.
 fn newer_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
     let known = others.iter().try_fold(own, |least, other| Some(least.min((*other)?)))?;
     Some(known).filter(|known| *known > now)
 }
 
-/// The next version of a cluster; `None` if it stays as it is.
+/// Returns the next cluster version, or `None` if the version stays as it is.
 fn decide(
     now: Option<Version>,
     downgrade: Option<Version>,

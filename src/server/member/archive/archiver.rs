@@ -1,4 +1,4 @@
-//! [`Archiver`]: decides whether this member writes the archive, and runs the turns if so.
+//! [`Archiver`]: decides whether this member writes the archive, and if so runs the upload rounds.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,22 +19,26 @@ use kat_core::replica::{Clock as _, Replica, SystemClock};
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
 
-/// The queries for the standing of one member: as it is, and after a turn.
+/// The name of the query that returns one member's archive state.
 pub const STANDING: &str = "archive.standing";
+/// The name of the query that runs an upload round, and then returns the archive state.
 const TURN: &str = "archive.turn";
 
 const TURN_EVERY: Duration = Duration::from_secs(5);
-/// The pause while a base is written, and the shortest one.
+/// The pause between upload rounds while a base (a full copy of the store) is written.
 const BASE_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The shortest pause between upload rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The time for the last upload of a member that stops, and for the end of its threads.
+/// The timeout for the last upload of a member that stops.
 const LAST_TURN_WITHIN: Duration = Duration::from_secs(3);
+/// How long a stopping member waits for the archive's threads to end.
 const STOP_WITHIN: Duration = Duration::from_millis(400);
 
 type Slot = OwnedMutexGuard<Option<Writer>>;
 
-/// The archive of a member, or its absence: `history` and `undo` also work without one.
+/// A member's archive task and state. It also exists without an archive, because `history` and
+/// `undo` work without one.
 pub(in crate::member) struct Archiver {
     pub(super) settings: Option<Settings>,
     pub(super) replica: Replica,
@@ -51,15 +55,16 @@ pub(in crate::member) struct Archiver {
 
 struct State {
     own: Standing,
-    /// The last time at which the archive had all that this member had.
+    /// The last time at which the archive had all of this member's revisions.
     caught_up: Instant,
-    /// The end of the last turn.
+    /// The time at which the last upload round ended.
     turned: Instant,
-    /// The member that writes in place of this one, and its last answer.
+    /// The other member that writes the archive, and its last reported state.
     other: Option<(MemberId, Standing)>,
     /// The newest revision that is known to be restorable.
     archived: i64,
-    /// The failure of this member's last verification, and the archive's last one at that time.
+    /// The error of this member's last verification, and the last verification that the archive had
+    /// recorded at that time.
     unverified: Option<(Error, Option<Check>)>,
 }
 
@@ -99,7 +104,7 @@ impl Archiver {
         })
     }
 
-    /// Registers the queries between members.
+    /// Registers the queries with which peers read the archive state and request an upload.
     pub(super) fn register(self: &Arc<Self>) {
         let this = Arc::clone(self);
         self.peers.queries().register(STANDING, move |()| std::future::ready(Ok(this.standing())));
@@ -110,7 +115,7 @@ impl Archiver {
         });
     }
 
-    /// Takes turns, and never returns.
+    /// Chooses the writer and runs upload rounds, forever.
     pub(super) async fn run(self: &Arc<Self>) {
         while self.replica.ready().await.is_err() {
             self.choose().await;
@@ -131,7 +136,8 @@ impl Archiver {
         }
     }
 
-    /// Uploads the last writes or warns, and ends all threads: they hold the store.
+    /// Uploads the last writes, or warns if that fails. Then stops all archive threads, because
+    /// they keep the store open.
     pub(in crate::member) async fn finish(self: &Arc<Self>) {
         let is_bucket = self.settings.as_ref().is_some_and(|it| it.location.is_bucket());
         if !self.stop.is_cancelled() && (is_bucket || self.state.lock().own.writes) {
@@ -154,7 +160,8 @@ impl Archiver {
         timeout(STOP_WITHIN, end).await.ok();
     }
 
-    /// Uploads what this member can without a quorum, and then asks the member that writes.
+    /// Uploads what this member can without a quorum, and then requests uploads from the writing
+    /// member until the archive has `revision`.
     async fn upload_until(self: &Arc<Self>, revision: i64) -> Result<(), String> {
         self.turn(false, false).await;
         let has_all = || self.state.lock().archived >= revision;
@@ -184,7 +191,7 @@ impl Archiver {
         let (state, revision) = (self.state.lock(), self.replica.reader().revision());
         let own = &state.own;
         let has_all = own.restorable() >= revision;
-        // A turn that hangs reports no problem.
+        // An upload round that hangs reports no problem, so the time counts too.
         let behind = state.caught_up.elapsed();
         let is_level = has_all && own.problem.is_none() && behind < 3 * TURN_EVERY;
         let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
@@ -196,19 +203,20 @@ impl Archiver {
         Standing { behind_seconds, is_writing_base, unverified, ..own.clone() }
     }
 
-    /// Records the outcome of a verification: the archive may not have taken that of a failure.
+    /// Records the outcome of a verification in memory, because the archive may have failed to
+    /// record a failure.
     pub(super) fn set_unverified(&self, failure: Option<Error>) {
         let last = self.of_writer().last_check();
         self.state.lock().unverified = failure.map(|why| (why, last));
     }
 
-    /// Returns the last known standing of the member that writes.
+    /// Returns the last known archive state of the member that writes the archive.
     pub(super) fn of_writer(&self) -> Standing {
         let other = self.state.lock().other.clone();
         other.map_or_else(|| self.standing(), |(_, standing)| standing)
     }
 
-    /// Has the member that writes take a turn now, and returns its standing.
+    /// Makes the writing member run an upload round now, and returns that member's archive state.
     pub(super) async fn flush(
         self: &Arc<Self>,
         relist: bool,
@@ -237,7 +245,8 @@ impl Archiver {
         }
     }
 
-    /// Records a problem of a member that does not write, but would have to.
+    /// Records an archive access error of a member that does not write now, but may have to take
+    /// over.
     pub(super) fn set_standby_problem(&self, problem: Option<Error>) {
         let own = &mut self.state.lock().own;
         if !own.writes {
@@ -245,7 +254,8 @@ impl Archiver {
         }
     }
 
-    /// Decides who writes. While that cannot be known, it stays as it is.
+    /// Decides which member writes the archive. While that cannot be determined, the role is
+    /// unchanged.
     async fn choose(&self) {
         let Some(settings) = &self.settings else { return };
         let (me, reader) = (self.replica.identity().member, self.replica.reader());
@@ -290,7 +300,8 @@ impl Archiver {
         state.other = other;
     }
 
-    /// Takes a turn if this member writes. Without `may_wait` it does not wait for a quorum.
+    /// Runs one upload round if this member is the writer, and returns its archive state. `relist`
+    /// forces a new listing. Without `may_wait`, the round does not wait for a quorum.
     async fn turn(self: &Arc<Self>, relist: bool, may_wait: bool) -> Standing {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
         let (this, has_timeline) =

@@ -1,14 +1,16 @@
-//! The archive of a member: who writes it and when, and the queries that read it.
+//! A member's archive (continuous backup): which member writes it, and the queries that read it.
 //!
-//! - `archiver.rs`: chooses the member that writes, and runs the turns of `kat_archive::Writer`.
+//! - `archiver.rs`: chooses the writing member, and runs the upload rounds of
+//!   `kat_archive::Writer`.
 //! - `standing.rs`: the state of the archive, in the status and the metrics.
-//! - `queries.rs`: the status, `history`, and the past that `undo` reads too.
-//! - `verification.rs`: restores and compares, on demand and daily.
+//! - `queries.rs`: the status, `history`, and the access to old revisions that `undo` uses too.
+//! - `verification.rs`: restores the archive and compares it with the store, on demand and daily.
 //! - `undo.rs`: proposes the txns of an undo.
-//! - `start.rs`: keeps a new, empty cluster from starting over an archive.
+//! - `start.rs`: keeps a new, empty cluster from starting over an existing archive.
 //!
-//! The raft leader writes to a bucket. If it has no archive, as in a migration or an upgrade, the
-//! member with the lowest id that has one writes. Every member writes to a directory.
+//! An archive in a bucket is written by the raft leader. If the leader has no archive, as in a
+//! migration or an upgrade, the member with the lowest ID that has one writes. An archive in a
+//! directory is written by every member.
 
 mod archiver;
 mod queries;

@@ -1,7 +1,7 @@
 //! The queries that read the archive: its status and `history`.
 //!
-//! They run in a member, which has the credentials, the key and the newest writes. An error of the
-//! archive is part of the answer, so that it keeps its advice.
+//! They run in a member, which has the credentials, the key and the newest writes. An archive error
+//! is returned inside the response, so that it keeps its advice for the operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use kat_wire::api::Api;
 
 pub const STATUS: &str = "archive.status";
 
-/// The time for an upload before a query.
+/// The timeout for the upload that brings the archive up to date before a query.
 pub(super) const FLUSH_WITHIN: Duration = Duration::from_secs(8);
-/// The time for the first answer of an archive that a query can do without.
+/// The timeout for the archive's first response, if the query can do without the archive.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 
-/// Queries that read the archive at a time in this process. Further ones wait.
+/// Limits the concurrent archive reads in this process. Further queries wait.
 static READS: Semaphore = Semaphore::const_new(2);
 
 impl Archiver {
@@ -83,7 +83,7 @@ impl Archiver {
         Scratch::beside_store(&self.data_dir, self.replica.reader().stored_bytes().cast_signed())
     }
 
-    /// Runs work that reads the archive. It ends when the caller has gone.
+    /// Runs work that reads the archive on a blocking thread. Dropping the future cancels the work.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(CancellationToken) -> Result<T, Error> + Send + 'static,
@@ -102,7 +102,7 @@ impl Archiver {
         Ok(Standing { unverified: self.standing().unverified.or(writer.unverified), ..writer })
     }
 
-    /// Runs work on the past of the cluster.
+    /// Runs work with access to the cluster's past revisions, from the store and the archive.
     pub(super) async fn with_past<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Past) -> Result<T, Error> + Send + 'static,
@@ -118,7 +118,7 @@ impl Archiver {
         .await
     }
 
-    /// Returns the function that lists the archive for a query, on the thread of that query.
+    /// Returns a function that opens and lists the archive for a query, on that query's thread.
     fn opener(
         self: Arc<Self>,
         settings: Settings,
@@ -152,7 +152,8 @@ impl Archiver {
         })
     }
 
-    /// Has the writer upload the revisions that this member lacks too, and returns its standing.
+    /// If revisions lie between the archive's newest and this member's oldest, makes the writer
+    /// upload them. Returns the writer's archive state.
     async fn close_hole(self: &Arc<Self>, limit: Duration) -> Standing {
         let (writer, replica) = (self.of_writer(), &self.replica);
         if writer.restorable() + 1 >= replica.journal().oldest(replica.reader()) {

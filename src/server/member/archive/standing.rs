@@ -7,34 +7,35 @@ use kat_archive::{Check, Error, Fault, Summary, now_millis, short_time};
 use kat_proto::units::{duration, size};
 use kat_wire::api::Gauge;
 
-/// A shorter lag is no problem: one failed upload must not raise an alert.
+/// The archive lag, in seconds, above which the status reports a problem. One failed upload must
+/// not raise an alert.
 const BEHIND_SECONDS_MAX: u64 = 30;
-/// The same for the upload of a base that the archive needs.
+/// The tolerated archive lag, in seconds, while a base (a full copy of the store) is uploaded.
 const BASE_SECONDS_MAX: u64 = 1800;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Standing {
-    /// Empty if the member has no archive.
+    /// The location of the archive; empty if the member has no archive.
     pub url: String,
-    /// Whether this member writes. If not, it knows nothing but its problem.
+    /// Whether this member writes the archive. If not, it reports only its URL and its own errors.
     pub writes: bool,
-    /// The age of the oldest write that the archive may lack.
+    /// The age, in seconds, of the oldest write that the archive may lack.
     pub behind_seconds: u64,
     /// Whether the newest upload can be restored.
     pub is_whole: bool,
     pub is_writing_base: bool,
-    /// The raft index of that upload.
+    /// The raft index of the newest upload.
     pub index: u64,
     pub problem: Option<Error>,
     /// The failure of this member's last verification, unless a later one has passed.
     pub unverified: Option<Error>,
     pub summary: Option<Summary>,
-    /// The other timelines.
+    /// The summaries of the archive's other timelines, besides this cluster's.
     pub others: Vec<Summary>,
 }
 
-/// Describes a timeline in a line. Both times can be given to a restore.
+/// Describes an archive timeline in one line. Both times in the line are valid restore points.
 pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
     let Some((first, last)) = summary.spans.first().zip(summary.spans.last()) else {
         let base = if summary.damaged == 0 { "the first" } else { "a new" };
@@ -66,12 +67,12 @@ impl Standing {
         self.summary.as_ref()?.last_check
     }
 
-    /// Returns the newest revision if it can be restored, or else 0.
+    /// Returns the newest archived revision if it can be restored, or else 0.
     pub(super) fn restorable(&self) -> i64 {
         self.summary.as_ref().filter(|_| self.is_whole).map_or(0, |it| it.revision)
     }
 
-    /// Describes the timeline of the member.
+    /// Describes the member's archive timeline in one line, if the member knows the timeline.
     pub fn line(&self) -> Option<String> {
         let mut summary = self.summary.clone()?;
         summary.last_check.iter_mut().for_each(|it| it.passed &= self.unverified.is_none());
@@ -94,7 +95,7 @@ impl Standing {
             Some(why) if !self.writes => {
                 Some((format!("{name} could not write the archive: {why}"), &*why.fix))
             }
-            // These do not pass by themselves.
+            // These errors are not transient, so they are reported without a lag.
             Some(why) if matches!(why.fault, Fault::Key | Fault::Usage | Fault::Unsafe) => {
                 Some((format!("{name} cannot write the archive: {why}"), &*why.fix))
             }
@@ -119,7 +120,7 @@ impl Standing {
         }
     }
 
-    /// Describes the failure of the last verification.
+    /// Returns an error that describes the last verification, if it failed.
     pub fn failed_check(&self) -> Option<Error> {
         let why = self.unverified.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         let what = format!("the last verification of the archive {} has failed{why}", self.url);

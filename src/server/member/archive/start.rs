@@ -1,4 +1,4 @@
-//! Keeps a new, empty cluster from starting over an archive: it would hide that the data is lost.
+//! Keeps a new, empty cluster from starting over an existing archive, which would hide a data loss.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,17 +12,17 @@ use kat_core::tasks::spawn_blocking;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// An archive that has data.
+/// An archive that already has data when a new cluster is created.
 pub struct OldArchive {
     url: String,
     key: Key,
 }
 
-/// Looks at the archive of a cluster that is about to be created.
+/// Checks the archive of a cluster that is about to be created, and returns it if it has objects.
 ///
 /// # Errors
-/// The archive refuses the listing. One that does not answer gets a warning: it never delays the
-/// store, and the writer checks it later.
+/// The archive refuses the listing. An unreachable archive causes only a warning: it must not delay
+/// the store, and the archive writer checks it later.
 pub async fn old_archive(
     settings: Option<&Settings>,
     data_dir: &Path,
@@ -47,7 +47,8 @@ pub async fn old_archive(
 }
 
 impl OldArchive {
-    /// The refusal of a node, or of another member.
+    /// Returns the error that refuses the start, with restore advice for a node or for another
+    /// member.
     pub fn refusal(&self, is_node: bool) -> Report {
         let url = quoted(Path::new(&self.url));
         let source = match &self.key {

@@ -1,6 +1,7 @@
-//! The query `undo`: has `kat_archive` plan it, and proposes the txns of the plan.
+//! The query `undo`: plans an undo with `kat_archive`, and proposes the txns of the plan.
 //!
-//! Each txn checks the quota and the alarms first, because the agent's own writes would pass both.
+//! The quota and the alarms are checked before each txn, because the agent's own writes bypass
+//! both.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,9 +14,10 @@ use super::archiver::Archiver;
 use kat_archive::{Error, Fault, Past, undo};
 use kat_core::store::{Caller, Reply, Request};
 
-/// The keys that a node keeps for itself.
+/// The key prefix that a KAT node reserves for its own data.
 const NODE_KEYS: &str = "/kat/";
-/// The time that Kubernetes gets to react to a namespace. It gets more while it deletes objects.
+/// The time that Kubernetes gets to react to a restored namespace. The wait is repeated while
+/// Kubernetes deletes objects.
 const LOOK_AFTER: Duration = Duration::from_secs(5);
 const LOOKS_MAX: usize = 6;
 
@@ -72,7 +74,8 @@ impl Archiver {
         }
     }
 
-    /// Returns the lost objects of a namespace, once a pause has added none.
+    /// Returns the restored objects of a Kubernetes namespace that are missing again, each with the
+    /// reason. Checks after each `pause`, until no more go missing.
     async fn look_again(
         &self,
         expected: undo::Expected,

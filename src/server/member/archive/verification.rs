@@ -1,7 +1,7 @@
 //! The verification of the archive: on demand, daily, and soon after a failure.
 //!
-//! The archive records the result, so that one member spares the others. A member that does not
-//! write also checks that it could.
+//! The archive records the result, so that only one member has to verify. A member that does not
+//! write the archive also checks that it could.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +15,20 @@ use kat_archive::{Archive, Error, Fault, Reach, Role, Settings, now_millis};
 
 pub const VERIFY: &str = "archive.verify";
 
-/// The time for an upload before a verification.
+/// The timeout for the upload that brings the archive up to date before a verification.
 const UPLOAD_WITHIN: Duration = Duration::from_secs(300);
 const POLL_EVERY: Duration = Duration::from_millis(200);
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(1);
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY_MILLIS: u64 = 24 * 3_600_000;
-/// The members verify in turn, so far apart; the first that does spares the others.
+/// The offset between the members' verification times, in milliseconds. Once one member has
+/// verified, the others skip their verification.
 const STEP_MILLIS: u64 = 600_000;
 
 impl Archiver {
-    /// Verifies the newest state. A compaction may overtake an attempt.
+    /// Verifies the archive's newest state against the store. Retries twice if a compaction
+    /// interrupts the attempt.
     pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<Verified, Error> {
         let settings = self.require()?;
         let is_overtaken = |why: &Error| why.fault == Fault::Interrupted;
@@ -77,7 +79,7 @@ impl Archiver {
         .await
     }
 
-    /// Verifies when that is due, and checks hourly that this member could take over the writing.
+    /// Verifies the archive when due, and checks hourly that this member could take over as writer.
     pub(super) async fn check(self: &Arc<Self>) {
         let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
         let mut pause = CHECK_EVERY;
@@ -129,7 +131,8 @@ impl Archiver {
         outcome.is_ok()
     }
 
-    /// Followers come first, so the leader verifies only if none of them can.
+    /// Returns whether this member should verify the archive now. Followers are due first, so the
+    /// leader verifies only if none of them can.
     fn is_verification_due(&self) -> bool {
         let writer = self.of_writer();
         let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
@@ -143,7 +146,7 @@ impl Archiver {
             Some(check) => (check.millis, STEP_MILLIS / 10),
             None => (summary.spans.first().map_or(0, |span| span.from_millis), STEP_MILLIS),
         };
-        // A time of the future is wrong, and delays nothing.
+        // A timestamp in the future is wrong, and must not delay the verification.
         let is_late = now_millis().abs_diff(since) > pause + rank * STEP_MILLIS;
         is_late || self.standing().unverified.is_some()
     }

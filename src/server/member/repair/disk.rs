@@ -30,14 +30,14 @@ pub(super) struct Disk {
     data_dir: PathBuf,
     member_dir: PathBuf,
     owns_process: bool,
-    /// The result of [`contents`] at the start.
+    /// The result of [`contents`] at startup: whether there was a member, and a raft log.
     contents: [bool; 2],
     /// Held while [`Place::Pending`] is written. The panic hook and the task that waits for a crash
     /// both write it, and would rename the same temporary file.
     pending: Mutex<()>,
 }
 
-/// Tells whether a data directory has a member, and a raft log.
+/// Returns whether a data directory has a member, and whether it has a raft log.
 fn contents(data_dir: &Path) -> [bool; 2] {
     [member_exists(data_dir) == Ok(true), data_dir.join(MEMBER).join(LOG).exists()]
 }
@@ -87,7 +87,8 @@ impl Host for Disk {
         files::write(&path, content)
     }
 
-    /// A member whose volume has arrived starts again: it has served no client.
+    /// Fails if the data directory has changed since startup. If a member's files have appeared, as
+    /// after a late volume mount, the member restarts: it has served no client.
     fn check_unchanged(&self) -> Result<(), Report> {
         let pinned = pinned::check(&self.member_dir);
         let has_changed = pinned.is_err() || self.contents < contents(&self.data_dir);
@@ -192,8 +193,8 @@ impl Disk {
         }
     }
 
-    /// Lists the directories of files. The log is first, so that a crash between two moves does not
-    /// leave a member that seems to lack only its store.
+    /// Lists the directories that `files` selects. The log is first, so that a crash between two
+    /// moves does not leave a member that seems to lack only its store.
     fn list(&self, files: Files) -> Vec<PathBuf> {
         if let Files::Store(generation) = files {
             return vec![stores(&self.member_dir).place(generation).into()];
@@ -209,10 +210,11 @@ impl Disk {
         if self.member_dir.is_dir() { &self.member_dir } else { &self.data_dir }
     }
 
-    /// Moves the log and the store of the new cluster aside, whatever room is left: they are the
-    /// only copy. It may be repeated after a crash, and overwrites nothing.
+    /// Moves aside the log and the store of a new cluster that an old cluster has contacted. They
+    /// are kept whatever room is left, because they are the only copy. May be repeated after a
+    /// crash, and overwrites nothing.
     fn move_new_cluster(&self) -> io::Result<()> {
-        // The time of the call is the same for each attempt.
+        // The time at which the old cluster made contact is the same for each attempt.
         let called = fs::metadata(self.path(Place::OldCluster))?.modified()?;
         let time = Timestamp::try_from(called).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         let (member_dir, name) = (&self.member_dir, format!("new-cluster-{time}"));

@@ -1,4 +1,4 @@
-//! The names of the side files of repairs and scrubs, and their reads and writes.
+//! The names, reads and writes of the small state files that repairs and scrubs keep.
 //!
 //! A node has [`PEERS`] and [`RECORD`] in its data directory, as every member of 0.3.0 had. Any
 //! other member has them in `member/`: restore scripts delete that, and expect an empty directory.
@@ -13,11 +13,11 @@ use kat_proto::small_file;
 use kat_upkeep::Place;
 use kat_upkeep::repair::Known;
 
-/// The file with the members.
+/// The file with the last known member list, which a repair uses to find the peers.
 pub const PEERS: &str = "peers.json";
-/// The file with the latest repairs.
+/// The file that records the latest repairs.
 pub const RECORD: &str = "repairs.json";
-/// The file with the last scrub.
+/// The file that records the result of the last scrub.
 pub(crate) const SCRUB: &str = "scrub.json";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -46,7 +46,8 @@ pub fn write_peers(data_dir: &Path, known: &Known) -> Result<(), Report> {
     write(&data_dir.join(PEERS), format!("{:#}\n", serde_json::json!(known)).as_bytes())
 }
 
-/// Moves the files of 0.3.0 into `member/`, which may be another file system.
+/// Moves `PEERS` and `RECORD` from their 0.3.0 location into `member/`, which may be another file
+/// system. A node keeps them where they are.
 pub(super) fn move_inside(data_dir: &Path) -> Result<(), Report> {
     let is_json = |bytes: &Vec<u8>| serde_json::from_slice::<serde_json::Value>(bytes).is_ok();
     for name in [PEERS, RECORD].into_iter().filter(|_| !data_dir.join(NODE_RECORD).exists()) {
@@ -63,13 +64,13 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
     small_file::read(path, FILE_BYTES_MAX)
 }
 
-/// Replaces a file atomically, and waits for the disk.
+/// Replaces a file atomically, and fsyncs it.
 pub(super) fn write(path: &Path, content: &[u8]) -> Result<(), Report> {
     let written = synced::replace(path, &path.with_extension("new"), content, 0o600);
     written.map_err(|why| disk("write", path, &why))
 }
 
-/// Removes a file if it exists, and waits for the disk.
+/// Removes a file if it exists, and fsyncs its directory.
 pub(super) fn remove(path: &Path) -> Result<(), Report> {
     match pinned::remove_file(path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,6 +1,6 @@
-//! Gives the repairs of `kat_upkeep` a data directory, sockets and a process.
+//! Connects the repair procedures of `kat_upkeep` to a real data directory, sockets and process.
 //!
-//! - `disk.rs`: the data directory; `files.rs`: its side files.
+//! - `disk.rs`: the data directory; `files.rs`: its state files for repairs and scrubs.
 //! - `repairs.rs`: connects the repairs to a member's start, tasks, status and metrics.
 //! - `standby.rs`: answers probes, other members and systemd while the member is closed.
 

@@ -31,7 +31,8 @@ use kat_wire::api::Transport;
 /// How often the kept files of earlier stores are checked for their age and their space.
 const PRUNE_EVERY: Duration = Duration::from_secs(60);
 
-/// The [`Repairer`] of a member, with its directory and its standby. A clone shares them.
+/// A member's automatic repair: its [`Repairer`], its data directory, and the standby server that
+/// responds during a repair. Clones share this state.
 #[derive(Clone)]
 pub struct Repairs {
     repairer: Arc<Repairer>,
@@ -50,7 +51,7 @@ impl Deref for Repairs {
 }
 
 impl Repairs {
-    /// Reads the side files of a data directory, which need not exist.
+    /// Reads the repair state files of a data directory, which need not exist.
     pub fn new(data_dir: &Path, owns_process: bool, mut setup: Setup) -> Repairs {
         setup.is_service = owns_process && std::env::var_os("NOTIFY_SOCKET").is_some();
         let repairer = Arc::new(Repairer::new(Arc::new(Disk::new(data_dir, owns_process)), setup));
@@ -68,7 +69,8 @@ impl Repairs {
         &self.data_dir
     }
 
-    /// Runs [`repair::open`], and answers on the sockets while the member is closed.
+    /// Opens the member through [`repair::open`], which repairs it first if needed. The standby
+    /// server responds on `sockets` while the member is closed.
     pub async fn open(
         &self,
         sockets: Sockets<'_>,
@@ -88,17 +90,19 @@ impl Repairs {
         Ok(member)
     }
 
-    /// Answers on the sockets of a closed member, until the member serves them.
+    /// Starts the standby server on `sockets` if the member is closed, until the member serves
+    /// them.
     pub(crate) fn maybe_stand_by(&self, sockets: Sockets<'_>, transport: &Transport) {
         self.standby.maybe_begin(self, sockets, transport.beacon(), self.owns_process);
     }
 
-    /// Ends the standby, so that this process can bind the ports again.
+    /// Stops the standby server, so that this process can bind the ports again.
     pub(crate) async fn release_ports(self) {
         self.standby.end().await;
     }
 
-    /// Takes over from the standby, and returns the task of the running member.
+    /// Attaches the repair to the opened member, which takes over the peer sockets from the standby
+    /// server. Returns the member's background repair task.
     pub(crate) fn attach(&self, member: &Member) -> impl Future<Output = ()> + use<> {
         let (replica, transport) = (member.replica().clone(), member.peers().clone());
         self.standby.serves_peers.cancel();
@@ -129,7 +133,7 @@ impl Repairs {
         }
     }
 
-    /// Leaves the sockets for clients to the member.
+    /// Stops the standby server on the client sockets, because the member serves clients now.
     pub(crate) fn on_serving_clients(&self) {
         self.standby.serves_clients.cancel();
         if self.owns_process && self.closed_as().is_some() {
@@ -138,7 +142,7 @@ impl Repairs {
     }
 }
 
-/// Begins a repair if the store takes the space that the leader's snapshot needs.
+/// Begins a repair if the leader's snapshot fits on the disk only in place of the current store.
 async fn make_way(repairer: &Repairer, transport: &Transport, reader: &Reader) {
     loop {
         if transport.refused_snapshot().await <= reader.disk_bytes() {
@@ -155,7 +159,7 @@ async fn prune(member_dir: PathBuf, reader: Reader) {
     }
 }
 
-/// Adds the repairs of the last day to the status, and one that waits.
+/// Adds the repairs of the last day to the status, and any repair that is waiting.
 fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
     let (name, recent, now) = (notes.name(), repairer.recent(), Timestamp::now().as_second());
     for Entry { damage, ended, kept, .. } in &recent {
@@ -181,8 +185,8 @@ fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
     }
 }
 
-/// Adds the unfinished replacements to the status. Every member reports them: the successor may be
-/// down.
+/// Adds the unfinished member replacements to the status. Every member reports them, because the
+/// replacement member may be down.
 fn note_successors(reader: &Reader, notes: &mut Notes) {
     let removed = reader.removed_members();
     for pb::Member { name, id, .. } in reader.members().iter().filter(|it| is_joining(it, &removed))

@@ -1,6 +1,7 @@
-//! Answers probes, other members and the service manager while the member is closed for a repair.
+//! The standby server: responds to probes, peers and systemd while the member is closed for repair.
 //!
-//! It accepts on duplicates of the member's sockets, so the ports stay bound throughout.
+//! It accepts connections on duplicates of the member's sockets, so the ports stay bound
+//! throughout.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,26 +22,28 @@ use kat_wire::api::{Listener, serve_pages, standby_routes};
 use kat_wire::transport::closed_routes;
 
 const NOTIFY_EVERY: Duration = Duration::from_secs(1);
-/// The time after which the service counts as started, so that no start timeout ends the repair.
+/// The time after which a repair reports readiness to systemd, so that no start timeout ends it.
 const STARTED_AFTER: Duration = Duration::from_secs(60);
 
 /// The bound listeners of a member that does not serve them yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Sockets<'a> {
-    /// Those for clients.
+    /// The client listeners.
     pub clients: &'a [Listener],
-    /// Those for other members.
+    /// The peer listeners.
     pub peers: &'a [Listener],
-    /// Those for metrics and probes.
+    /// The listeners for metrics and health probes.
     pub metrics: &'a [Listener],
 }
 
-/// The standby of one start. It ends when it is dropped.
+/// The server that responds on a member's sockets while the member is closed for a repair. It stops
+/// when it is dropped.
 #[derive(Default)]
 pub(super) struct Standby {
     has_begun: AtomicBool,
-    /// Cancelled when the member serves its peers, and its clients.
+    /// Cancelled when the member itself serves its peers.
     pub(super) serves_peers: CancellationToken,
+    /// Cancelled when the member itself serves its clients.
     pub(super) serves_clients: CancellationToken,
     /// The tasks that hold duplicates of the sockets.
     servers: TaskTracker,
@@ -54,7 +57,7 @@ impl Drop for Standby {
 }
 
 impl Standby {
-    /// Answers on the sockets from now on, if the member is closed and that has not begun yet.
+    /// Starts serving on the sockets, if the member is closed and the standby has not started yet.
     pub(super) fn maybe_begin(
         &self,
         repairer: &Repairer,
@@ -79,7 +82,7 @@ impl Standby {
         }
     }
 
-    /// Stops answering, and waits until the duplicates are closed.
+    /// Stops serving, and waits until the duplicated sockets are closed.
     pub(super) async fn end(&self) {
         self.serves_peers.cancel();
         self.serves_clients.cancel();

@@ -14,17 +14,18 @@ use tokio::sync::oneshot;
 use kat_core::replica::{Replica, Scrubbed};
 use kat_core::store::Mark;
 
-/// The most that a scrub reads in a second.
+/// The maximum read rate of a scrub.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// A pause is so many times as long as the reads before it, so a busy disk or processor slows the
-/// scrub down.
+/// The ratio of a scrub's pause to the duration of the reads before it, so that a busy disk or
+/// processor slows the scrub down.
 const PAUSE_FACTOR: u32 = 7;
-/// The limit of that, so that a scrub ends on any machine.
+/// The cap on the pause from `PAUSE_FACTOR`, so that a scrub ends on any machine.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// How long the stop of the member waits for the thread, whose disk may hang.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Ends the thread when it is dropped, and waits for it: it keeps the engines open.
+/// A guard that stops the scrub thread when dropped, and waits for it: the thread keeps the engines
+/// open.
 struct Stop {
     running: Option<Sender<()>>,
     ended: Receiver<()>,
@@ -37,10 +38,10 @@ impl Drop for Stop {
     }
 }
 
-/// Reads a member, and counts the bytes in `done`.
+/// Scrubs a member's files on a new thread, and adds the bytes read to `done`.
 ///
 /// # Errors
-/// The reason why there is no result.
+/// The thread cannot start, or the member has crashed.
 pub(in crate::member) async fn read(
     replica: Replica,
     mark: Option<Mark>,
@@ -65,7 +66,7 @@ pub(in crate::member) async fn read(
     response.await.ok().flatten().ok_or_else(|| "the member has crashed".to_owned())
 }
 
-/// Returns the pause after reading so many bytes in so much time.
+/// Returns the pause after a read of `bytes` that lasted `took`.
 fn pause(bytes: u64, took: Duration) -> Duration {
     let least = Duration::from_micros(bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
     least.saturating_sub(took).max((took * PAUSE_FACTOR).min(PAUSE_MAX))

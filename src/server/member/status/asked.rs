@@ -9,17 +9,19 @@ use super::checks;
 use super::observer::Observer;
 use crate::log::printable;
 
-/// The answer to the query `ping`. Members of 0.3.0 answer with `null`.
+/// The response to the query `ping`: the member that serves a command, and whether its view is
+/// current. Members of 0.3.0 respond with `null`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Asked {
     /// The name of the member, or its id if the name is unknown.
     pub name: String,
-    /// Its id.
+    /// The member's ID, in hexadecimal.
     pub member: String,
-    /// The id of its cluster.
+    /// The cluster's ID, in hexadecimal.
     pub cluster: String,
-    /// The time of its start, which tells it from a member of another cluster with the same ids.
+    /// The member's start time, which distinguishes it from a member of another cluster with the
+    /// same IDs.
     pub started: Option<Timestamp>,
     /// Whether a linearizable read has just succeeded.
     pub is_current: bool,
@@ -41,7 +43,7 @@ impl Asked {
         }
     }
 
-    /// Whether two answers cannot come from one cluster.
+    /// Whether this response and `other` cannot come from the same cluster.
     pub fn contradicts(&self, other: &Asked) -> bool {
         let is_other_process = self.started.zip(other.started).is_some_and(|(a, b)| a != b);
         self.cluster != other.cluster || self.member == other.member && is_other_process

@@ -16,27 +16,27 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_upkeep::{Network as _, Responder};
 
-/// The time that a member has to say which member it is.
+/// The timeout for connecting to a peer and reading its identity.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// The time that a member has to apply what was committed when the check began.
+/// The time that a member has to apply the entries that were committed when a status check began.
 pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
 /// The seconds that an election may take before writes count as refused.
 pub const ELECTION_MAX: u64 = 5;
 
 /// The prefix that the HTTP client puts before the cause of a failed connection.
 const NO_CONNECTION: &str = "client error (Connect): ";
-/// Words of which a failed TLS handshake has at least one.
+/// Words that identify the error text of a failed TLS handshake.
 const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
-/// The cause for which a member cannot be reached.
+/// The reason why a member cannot be reached.
 pub struct Unreached {
-    /// Its kind.
+    /// The kind of failure.
     pub fault: Fault,
-    /// The same in words.
+    /// The reason as text, for the operator.
     pub reason: String,
 }
 
-/// Runs all checks, at the same time.
+/// Runs the linearizable read and the connection checks of all voters, concurrently.
 pub(super) async fn run(observer: &Observer) -> Checks {
     let me = observer.replica.identity().member.0;
     let mut voters = observer.replica.reader().members();
@@ -59,7 +59,7 @@ pub(super) async fn run(observer: &Observer) -> Checks {
     checks
 }
 
-/// Tries a linearizable read, and remembers the result.
+/// Tries a linearizable read, records the result for the status, and returns whether it succeeded.
 pub(super) async fn read(observer: &Observer) -> bool {
     let replica = &observer.replica;
     let is_current = replica.status().leader.is_some()
@@ -69,13 +69,13 @@ pub(super) async fn read(observer: &Observer) -> bool {
     is_current
 }
 
-/// Connects to a member, and verifies that this member of this cluster answers. Returns the URL
-/// that works, and the process that serves it.
+/// Connects to a peer, and verifies that the expected member of this cluster responds. Returns the
+/// URL that works, and the identity of the process that serves it.
 pub(super) async fn reach(
     observer: &Observer,
     member: &Member,
 ) -> Result<(String, Responder), Unreached> {
-    // A member that has moved is dialled at its new URLs before the list has them.
+    // A member that has moved is dialled at its new URLs before the member list has them.
     let dialled = observer.peers.dialled_urls(MemberId(member.id));
     let urls = if dialled.is_empty() { &member.peer_ur_ls } else { &dialled };
     if urls.is_empty() {
@@ -128,7 +128,7 @@ impl From<io::Error> for Unreached {
     }
 }
 
-/// The part of an error that is of use to the operator.
+/// Extracts the part of a connection error that is useful to the operator, in lower case.
 pub fn reason(message: &str) -> String {
     let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
     // The operator sees the address beside the reason.

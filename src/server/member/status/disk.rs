@@ -1,7 +1,7 @@
 //! [`Disk`]: the real size of a member's files, and the files that kat has set aside.
 //!
-//! `dbSize` counts rows before their compression, and no other file. Code that keeps a file beyond
-//! its own work adds the name to [`SET_ASIDE`], so that no space is taken without a mention.
+//! `dbSize` counts rows before their compression, and no other file. Code that leaves a file behind
+//! adds its name to [`SET_ASIDE`], so that the status accounts for all disk space.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
@@ -20,14 +20,14 @@ use kat_core::tasks::spawn_blocking;
 use kat_proto::units::size;
 use kat_wire::api::Gauge;
 
-/// The end of files that kat never deletes.
+/// The status text after "until", for set-aside files that kat never deletes.
 pub const UNTIL_DELETED: &str = "you delete it";
-/// The end of etcd's old files.
+/// The status text after "until", for etcd's old files, which stay until the migration is finished.
 pub const UNTIL_FINISHED: &str = "the migration is finished";
 const UNTIL_NEEDED: &str = "the disk needs the space";
 
-/// The files that may stay in a data directory, and the event that ends each. Unfinished files that
-/// the next start removes are not listed.
+/// The patterns of files that may stay in a data directory, each with the condition on which it is
+/// deleted. Unfinished files that the next start removes are not listed.
 const SET_ASIDE: [(&str, &str); 13] = [
     ("member/superseded*", "it is a week old, or the disk needs the space"),
     ("member/damaged-*", UNTIL_NEEDED),
@@ -41,7 +41,7 @@ const SET_ASIDE: [(&str, &str); 13] = [
     // An interrupted first start, if the member has come from elsewhere since.
     ("member.new*", UNTIL_DELETED),
     ("member/new*", UNTIL_DELETED),
-    // The manual has the operator create these two.
+    // The manual tells the operator to create these two.
     ("restored*", UNTIL_DELETED),
     ("stock-etcd*", UNTIL_DELETED),
     ("uploaded.db*", UNTIL_DELETED),
@@ -50,7 +50,7 @@ const SET_ASIDE: [(&str, &str); 13] = [
 /// How often the files are measured for the metrics, which must not wait for a disk.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
-/// The places of a member's files, and their last measurement.
+/// Measures the disk usage of a member's files, and keeps the last measurement.
 pub(in crate::member) struct Disk {
     member_dir: PathBuf,
     patterns: Mutex<Vec<(PathBuf, &'static str)>>,
@@ -59,18 +59,18 @@ pub(in crate::member) struct Disk {
     measuring: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// One measurement.
+/// One measurement of the disk usage of a member's files.
 #[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Sizes {
-    /// All generations of the store: a second one exists while a snapshot arrives.
+    /// The bytes of all generations of the store: a second one exists while a snapshot arrives.
     store_bytes: u64,
     log_bytes: u64,
     conversion_waits: bool,
     set_aside: Vec<SetAside>,
 }
 
-/// A file or a directory that the member does not use.
+/// A file or a directory that the member keeps but does not use.
 #[derive(Clone, Serialize)]
 struct SetAside {
     path: String,
@@ -94,7 +94,7 @@ impl Disk {
         self.patterns.lock().push((absolute(pattern).unwrap_or_else(|_| pattern.into()), until));
     }
 
-    /// Keeps the measurement fresh. It never returns.
+    /// Measures the files periodically. Never returns.
     pub(super) async fn run(self: &Arc<Disk>, reader: &Reader) {
         loop {
             self.measure(reader).await;

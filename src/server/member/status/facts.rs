@@ -1,8 +1,9 @@
-//! The forms of the status, as nodes exchange them and as `kat-agent status -o json` prints
+//! The data types of the status, as nodes exchange them and as `kat-agent status -o json` prints
 //! them.
 //!
-//! Nodes of different versions exchange them: a field that is missing has its default, and one
-//! that is not known is ignored. Ids are text, because JSON's numbers are too short for them.
+//! Nodes of different versions exchange these types: a missing field has its default, and an
+//! unknown field is ignored. IDs are hexadecimal text, because JSON's numbers are too short for
+//! them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,83 +11,86 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// What a node knows about itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeFacts {
     /// The node's name.
     pub name: String,
-    /// The id of its member.
+    /// The ID of the node's member, in hexadecimal.
     pub member: String,
-    /// Whether it has a vote.
+    /// Whether the node is a voter or a learner.
     pub role: Role,
-    /// Whether it has none because its `join` was interrupted, and does not go on.
+    /// Whether the node is still a learner because its `join` was interrupted and has not resumed.
     pub has_unfinished_join: bool,
     /// The version of kat.
     pub version: String,
-    /// Its clock.
+    /// The node's wall-clock time when it made the report.
     pub now: Timestamp,
-    /// For how many seconds it has run.
+    /// The node's uptime, in seconds.
     pub up_seconds: u64,
     /// The raft term.
     pub term: u64,
-    /// The id of the raft leader, if it knows one.
+    /// The member ID of the raft leader, if the node knows one.
     pub raft_leader: Option<String>,
-    /// For how many seconds it has known none.
+    /// The seconds since the node last knew a raft leader; `None` while it knows one.
     pub leaderless_seconds: Option<u64>,
-    /// The last entry of the raft log that it knows to be committed.
+    /// The node's raft commit index.
     pub log_index: u64,
-    /// The last entry that its store has applied.
+    /// The index of the last raft entry that the node's store has applied.
     pub applied_index: u64,
-    /// How much of the log each member has, by id; only the raft leader knows it.
+    /// The raft match index of each member, by member ID. Only the raft leader reports it.
     pub matched: BTreeMap<String, u64>,
     /// The revision of the store.
     pub revision: i64,
-    /// 99 of 100 syncs of the raft log took at most so many milliseconds, lately.
+    /// The 99th percentile of the raft log's recent fsync times, in milliseconds.
     pub sync_p99_millis: Option<f64>,
-    /// A sync that takes longer delays the heartbeats of raft.
+    /// The raft heartbeat interval, in milliseconds. A slower fsync delays the heartbeats.
     pub heartbeat_millis: u32,
-    /// The size of the store.
+    /// The size of the store as the quota counts it, in bytes.
     pub store_bytes: i64,
-    /// How large the store may be.
+    /// The store's quota, in bytes.
     pub quota_bytes: i64,
-    /// What is left of the disk that holds the store.
+    /// The free space of the disk that holds the store.
     pub disk: Option<DiskSpace>,
-    /// The size of its store as a snapshot for another member; 0 if the node does not say it.
+    /// The size of the node's store as a snapshot for another member, in bytes; 0 if not reported.
     pub snapshot_bytes: u64,
-    /// The size of the largest snapshot for which its disk has space, once old backups are deleted.
+    /// The size of the largest snapshot that fits on the node's disk once old backups are deleted,
+    /// in bytes.
     pub snapshot_room_bytes: Option<u64>,
     /// The active alarms of all members.
     pub alarms: Vec<Alarm>,
-    /// The live keys that take the most space, while the store is nearly full.
+    /// The prefixes whose live keys use the most space. Reported only while the store is nearly
+    /// full or has an alarm.
     pub large_prefixes: Vec<LargePrefix>,
-    /// What all old revisions take then, with the prefix that has most of them, or an empty one.
+    /// The total bytes of old revisions, with the prefix that has most of them or an empty prefix.
+    /// Reported together with `large_prefixes`.
     pub history: Option<LargePrefix>,
     /// When the node's certificate expires, if it has one.
     pub certificate_ends: Option<Timestamp>,
-    /// For how many days new certificates are valid; 0 if the node does not say it.
+    /// The lifetime of new certificates, in days; 0 if the node does not report it.
     #[serde(default)]
     pub certificate_days: u32,
-    /// The state of its CA.
+    /// The state of the node's CA.
     pub authority: AuthorityFacts,
     /// The newest backup that this node has made.
     pub backup: Option<Backup>,
-    /// When a backup last had all that the store has. A store that does not change needs no newer
-    /// file.
+    /// The last time at which a backup had all of the store's writes. A store that does not change
+    /// needs no newer backup.
     pub backed_up: Option<Timestamp>,
-    /// How often it makes one; `None` if it does not.
+    /// The minutes between the node's scheduled backups; `None` if it makes none.
     pub backup_interval_minutes: Option<u32>,
-    /// The KAT Leader, if there is one.
+    /// The KAT Leader, the agent that holds the election key, if there is one.
     pub kat_leader: Option<KatLeader>,
-    /// The peer URLs that it has now. The list of members gets them once there is a quorum.
+    /// The node's current peer URLs. The member list is updated to them once there is a quorum.
     pub peer_urls: Vec<String>,
-    /// The address on which it listens for other nodes.
+    /// The IP address on which the node listens for other nodes.
     pub listen_address: Option<IpAddr>,
-    /// The address of its peer listener, if its machine does not have it.
+    /// The IP address of the node's peer listener, if its machine no longer has that address.
     pub lost_address: Option<IpAddr>,
-    /// Whether the nodes that it reaches all say that they cannot connect to it.
+    /// Whether all nodes that this node reaches report that they cannot connect to it.
     pub is_unreached: bool,
-    /// The results of its checks; older versions run none.
+    /// The results of the node's status checks; older versions run none.
     pub checks: Option<Checks>,
 }
 
@@ -94,15 +98,15 @@ pub struct NodeFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Checks {
-    /// Whether a linearizable read has succeeded: it has applied all that is committed.
+    /// Whether a linearizable read has succeeded, so the node has applied all committed entries.
     pub is_current: bool,
-    /// For how many seconds such reads have failed.
+    /// The seconds for which linearizable reads have been failing.
     pub stalled_seconds: Option<u64>,
-    /// Whether it is receiving a snapshot.
+    /// Whether the node is receiving a snapshot.
     pub is_importing: bool,
-    /// The ids of the other voters to which it has connected.
+    /// The IDs of the other voters to which the node has connected.
     pub reached: Vec<String>,
-    /// The voters to which it cannot connect, by id, with the reason.
+    /// The voters to which the node cannot connect, by ID, with the reason.
     pub unreached: BTreeMap<String, String>,
 }
 
@@ -110,50 +114,50 @@ pub struct Checks {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It has a vote.
+    /// The member votes, and counts for the quorum.
     #[default]
     Voter,
-    /// It receives the log, and has no vote.
+    /// The member receives the log, and has no vote.
     Learner,
 }
 
-/// What is left of a disk.
+/// The free space of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskSpace {
     /// Bytes that the node can still write.
     pub free_bytes: u64,
-    /// Whether only deletions should be written.
+    /// Whether the disk is so full that only deletions should be written.
     pub is_short: bool,
 }
 
 /// An active alarm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
-    /// Its name in etcd: `NOSPACE` or `CORRUPT`.
+    /// The alarm's name in etcd: `NOSPACE` or `CORRUPT`.
     pub kind: String,
-    /// The id of the member that has raised it.
+    /// The ID of the member that has raised the alarm.
     pub member: String,
 }
 
-/// Keys that begin alike.
+/// A key prefix and the space that its keys use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LargePrefix {
-    /// How they begin.
+    /// The key prefix, as text.
     pub prefix: String,
-    /// What they take.
+    /// The size of the prefix's keys and values, in bytes.
     pub bytes: u64,
 }
 
-/// A backup.
+/// The time, size and revision of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// When it was made.
+    /// The time at which the backup was made.
     pub made: Timestamp,
-    /// The size of the file.
+    /// The size of the backup file, in bytes.
     pub bytes: u64,
-    /// The revision of the store in it, if known.
+    /// The store revision in the backup, if known.
     pub revision: Option<i64>,
 }
 
@@ -162,11 +166,12 @@ pub struct Backup {
 pub struct KatLeader {
     /// The node's name.
     pub name: String,
-    /// When it was elected; only the node itself knows it.
+    /// The time of the election. Only the KAT Leader itself reports it.
     pub since: Option<Timestamp>,
 }
 
-/// How serious a state is. The order is that of the exit codes of `status --check`.
+/// The health of a cluster, or the severity of a problem. The order is that of the exit codes of
+/// `status --check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
@@ -178,93 +183,94 @@ pub enum Health {
     Critical,
 }
 
-/// A member, as the node that was asked sees it.
+/// The status of one member, as the queried node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// Its name; empty if it has never started.
+    /// The member's name; empty if it has never started.
     pub name: String,
-    /// Its id.
+    /// The member's ID, in hexadecimal.
     pub member: String,
-    /// Whether it has a vote.
+    /// Whether the member is a voter or a learner.
     pub role: Role,
-    /// Whether it is the node that was asked.
+    /// Whether the member is the queried node itself.
     pub is_this: bool,
-    /// Whether it answers.
+    /// Whether the member responds.
     pub state: MemberState,
-    /// The reason for which it does not count, if it does not.
+    /// The reason why the member does not count as healthy, if any.
     #[serde(default)]
     pub fault: Option<Fault>,
-    /// For how many seconds it has not answered, if the node that was asked knows.
+    /// The seconds for which the member has not responded, if the queried node knows.
     pub down_seconds: Option<u64>,
-    /// Why it does not answer, or which part of a member that answers is stuck.
+    /// The reason why the member does not respond, or the stuck part of a member that responds.
     pub reason: Option<String>,
-    /// Where other members connect to it.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
-    /// Its version; that of etcd if it is no agent.
+    /// The member's kat version, or its etcd version if it runs stock etcd.
     pub version: Option<String>,
-    /// The last entry of the raft log that it has, as far as known.
+    /// The index of the member's last raft entry, as far as known.
     pub log_index: Option<u64>,
-    /// How many entries it is behind the raft leader.
+    /// The number of entries by which the member lags behind the raft leader.
     pub lag: Option<u64>,
-    /// How far its clock is ahead of that of the node that was asked.
+    /// The milliseconds by which the member's clock is ahead of the queried node's.
     pub clock_ahead_millis: Option<i64>,
-    /// What it said about itself; if it does not answer, what it said last.
+    /// The member's own report; its last known report if it does not respond.
     pub facts: Option<NodeFacts>,
 }
 
-/// Whether a member answers.
+/// Whether a member responds to a status request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// It does.
+    /// The member responds.
     Up,
-    /// It does not.
+    /// The member does not respond.
     Down,
 }
 
-/// The reason for which a member does not count.
+/// The reason why a member does not count as healthy in the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fault {
-    /// Its peer port is closed.
+    /// The member's peer port refuses connections.
     Refused,
-    /// Its peer port does not answer.
+    /// The member's peer port does not respond.
     Unreachable,
-    /// It is starting or stopping.
+    /// The member is starting or stopping.
     Starting,
-    /// The TLS handshake with it fails.
+    /// The TLS handshake with the member fails.
     Untrusted,
-    /// A node of another cluster, or another program, has its address.
+    /// A node of another cluster, or another program, has the member's address.
     OtherCluster,
-    /// Another member has its address.
+    /// Another member of this cluster has the member's address.
     OtherMember,
-    /// It answers, but has not applied all that is committed.
+    /// The member responds, but has not applied all committed entries.
     Behind,
-    /// It answers, but it and another voter cannot both connect to each other.
+    /// The member responds, but a connection between it and another voter fails in at least one
+    /// direction.
     Partitioned,
 }
 
-/// Something that the operator should know.
+/// A problem that the status reports to the operator, with a fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// How serious it is.
+    /// The severity of the problem.
     pub health: Health,
-    /// What is wrong.
+    /// The description of the problem.
     pub text: String,
-    /// What to do, with a command.
+    /// The advice on how to fix the problem, with a command.
     pub fix: String,
 }
 
 impl Problem {
-    /// Makes a problem.
+    /// Creates a problem from its severity, description and fix.
     #[doc(hidden)]
     pub fn new(health: Health, text: impl Into<String>, fix: impl Into<String>) -> Problem {
         Problem { health, text: text.into(), fix: fix.into() }
     }
 }
 
-/// What a node knows about its CA.
+/// The state of a node's certificate authority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AuthorityFacts {
@@ -274,6 +280,6 @@ pub struct AuthorityFacts {
     pub is_renewed: bool,
     /// Whether a rotation has begun, and the old CA is still trusted.
     pub is_rotating: bool,
-    /// Why the node cannot use or renew its certificates, and what to do.
+    /// The reason why the node cannot use or renew its certificates, and the fix.
     pub failure: Option<(String, String)>,
 }

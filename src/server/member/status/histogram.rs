@@ -1,15 +1,16 @@
 //! Computes percentiles from a histogram of durations, such as those of the syncs of the raft log.
 
-/// How many events took at most so many seconds. Each number includes those before it.
+/// A cumulative histogram of durations: each bucket's upper bound in seconds, and the number of
+/// events that took at most that long.
 pub(super) type Times = Vec<(f64, u64)>;
 
-/// The events between two counts.
+/// Returns the histogram of the events between two readings of a histogram.
 pub(super) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> Times {
     let pairs = now.iter().zip(before);
     pairs.map(|((seconds, now), (_, before))| (*seconds, now.saturating_sub(*before))).collect()
 }
 
-/// The time in which 99 of 100 events were done, if they are spread evenly between two bounds.
+/// Returns the 99th percentile in seconds, interpolated within its bucket; `None` without events.
 pub(super) fn percentile(times: &[(f64, u64)]) -> Option<f64> {
     let (_, all) = *times.last()?;
     let wanted = (all * 99).div_ceil(100);

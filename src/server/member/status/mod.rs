@@ -6,17 +6,17 @@
 //! ```
 //!
 //! A member collects its own facts (`own.rs`), checks that it replicates and reaches the voters
-//! (`checks.rs`), and serves both on its peer port. For a status it asks all others
-//! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` keeps what
-//! only time shows, `space.rs` what fills the store, and `samples.rs` the last hour for the charts.
-//! `disk.rs` measures the member's files, and `asked.rs` names the member to a command.
-//! The types that releases have exported are in [`facts`], the others in `survey.rs`.
+//! (`checks.rs`), and serves both on its peer port. For a status it queries all other members
+//! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` tracks state
+//! over time, `space.rs` finds what fills the store, and `samples.rs` keeps the last hour for the
+//! charts. `disk.rs` measures the member's files, and `asked.rs` identifies the member to a
+//! command. The types that releases have exported are in [`facts`], the others in `survey.rs`.
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
-//! - A member that does not respond, or does not replicate, delays it by a second or two.
+//! - A member that does not respond, or does not replicate, delays a survey by a second or two.
 //! - An unknown value is `None`, never zero.
 //!
-//! Deliberately not here: the verdict. The command also reaches it for clusters of stock etcd.
+//! The health verdict is not made here, because the command also makes it for stock etcd clusters.
 
 mod asked;
 mod checks;

@@ -20,7 +20,7 @@ use kat_wire::api::{Api, Listener, Tls, Transport};
 type Source = dyn Fn(&mut Notes) + Send + Sync;
 type Completion = dyn Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync;
 
-/// Observes one member for the status.
+/// Collects one member's state for the status. Features register their own additions with it.
 pub struct Observer {
     pub(super) replica: Replica,
     pub(super) peers: Transport,
@@ -35,7 +35,7 @@ pub struct Observer {
     additions: Mutex<Additions>,
 }
 
-/// The additions of the features and of the front end.
+/// The status callbacks that features and the node have registered.
 #[derive(Clone, Default)]
 pub(super) struct Additions {
     pub(super) sources: Vec<Arc<Source>>,
@@ -67,14 +67,14 @@ impl Observer {
         })
     }
 
-    /// Lets a feature add to each status. The source may be called on the thread that carries
-    /// raft's messages, so it must not wait for a disk.
+    /// Registers a callback that adds notes to each status. The callback may run on the thread that
+    /// carries raft's messages, so it must not wait for a disk.
     pub fn add(&self, source: impl Fn(&mut Notes) + Send + Sync + 'static) {
         self.additions.lock().sources.push(Arc::new(source));
     }
 
-    /// Names further files that stay until some event, in the status. The last `*` in the file name
-    /// of the pattern stands for any text.
+    /// Lists further set-aside files in the status; `until` says when they are deleted. The last
+    /// `*` in the pattern's file name stands for any text.
     pub fn add_set_aside(&self, pattern: &Path, until: &'static str) {
         self.disk.add(pattern, until);
     }
@@ -87,7 +87,7 @@ impl Observer {
         self.additions.lock().completion = Some(Arc::new(completion));
     }
 
-    /// Returns the samples after a time, in seconds since 1970.
+    /// Returns the load samples taken after `time`, which is in seconds since 1970.
     pub fn samples_after(&self, time: i64) -> Vec<Sample> {
         self.samples.after(time)
     }
@@ -102,7 +102,7 @@ impl Observer {
         self.additions.lock().clone()
     }
 
-    /// Drops the additions, which may hold this observer.
+    /// Drops the registered callbacks, which may hold a reference to this observer.
     pub(super) fn clear(&self) {
         let additions = std::mem::take(&mut *self.additions.lock());
         drop(additions);

@@ -1,8 +1,8 @@
-//! Asks the other members about themselves, all at the same time.
+//! Queries the other members for their status, concurrently.
 //!
-//! A member answers on its peer port, and runs its checks first. An earlier release may run none,
-//! or lack the route: its applied index shows whether it replicates. Stock etcd shows nothing on
-//! its peer port, so it is marked as unchecked, and the command asks its client port.
+//! A member runs its checks, and then responds on its peer port. An earlier release may run no
+//! checks, or lack the route: its applied index shows whether it replicates. Stock etcd reports no
+//! status on its peer port, so it is marked as unchecked, and the command queries its client port.
 
 use std::io;
 use std::sync::Arc;
@@ -20,18 +20,19 @@ use super::survey::{Program, Row, Survey};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
 
-/// The route on which a member reports its facts to the others.
+/// The HTTP path on the peer port at which a member reports its own status.
 pub(super) const OWN_PAGE: &str = "/kat/node";
-/// The query that makes it run its checks. Older nodes do not wait that long, and do not send it.
+/// The URL query string that makes a member run its checks before it reports. Older nodes do not
+/// wait that long, and do not send it.
 pub(super) const WITH_CHECKS: &str = "check";
 
-/// The time that a member has for its checks and its response.
+/// The timeout for a peer's status checks and response.
 const ANSWER_WITHIN: Duration = Duration::from_millis(2500);
-/// The pause before a member is asked for its applied index again.
+/// The interval at which a lagging member's applied index is polled.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 impl Observer {
-    /// Runs the checks of this member, and asks all others for theirs.
+    /// Runs this member's status checks, and collects the reports of all other members.
     pub async fn survey(self: &Arc<Observer>) -> Survey {
         let (identity, reader) = (self.replica.identity(), self.replica.reader());
         let (listed, others): (Vec<_>, Vec<_>) =
@@ -71,7 +72,7 @@ async fn look(observer: &Observer, member: &Member) -> Row {
     row
 }
 
-/// Adds the response of a member to its row.
+/// Queries a peer, and fills its row with the response.
 async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(), Unreached> {
     let commit = observer.replica.status().commit;
     let (url, found) = reach(observer, member).await?;
@@ -109,7 +110,7 @@ async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<(
     let Some(body) = observer.peers.read_route_as_member(url, &path, ANSWER_WITHIN).await? else {
         return Ok(());
     };
-    // The other clock was read at some time between the request and the response.
+    // The peer read its clock at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
     let report: OwnReport = serde_json::from_slice(&body)
         .map_err(|why| io::Error::other(format!("unexpected response: {why}")))?;
@@ -123,7 +124,7 @@ async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<(
     Ok(())
 }
 
-/// Whether a member applies the log up to an index in time.
+/// Whether a peer applies the log up to `commit` within `APPLY_WITHIN`.
 async fn catches_up(observer: &Observer, member: &Member, commit: LogIndex) -> bool {
     let poll = async {
         while !reach(observer, member).await.is_ok_and(|(_, found)| found.applied >= commit) {

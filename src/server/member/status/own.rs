@@ -1,4 +1,4 @@
-//! The facts of a member about itself. They need no quorum.
+//! Collects a member's status report about itself, which needs no quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,29 +19,29 @@ use kat_wire::api::{Tls, Transport};
 
 /// How long the member waits for its own raft state, and for its disk.
 const OWN_TIMEOUT: Duration = Duration::from_millis(500);
-/// A disk with less free space is nearly full. A node decides that by its reserve file.
+/// The free bytes below which a disk counts as nearly full. A node uses its reserve file instead.
 const FREE_BYTES_MIN: u64 = 32 << 20;
-/// The most client certificates in a report; those that expire first.
+/// The maximum number of client certificates in a report. Those that expire first are kept.
 const CERTIFICATES_MAX: usize = 20;
 
-/// The report of a member to the others. An earlier release reads it as [`NodeFacts`].
+/// A member's status report to its peers. An earlier release reads it as [`NodeFacts`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct OwnReport {
     #[serde(flatten)]
     pub(super) facts: NodeFacts,
-    /// The part of the member that stands still, in words.
+    /// A description of the member's part that makes no progress, if any.
     pub(super) stall: Option<String>,
     pub(super) is_way_back_closed: Option<bool>,
     #[serde(default)]
     pub(super) notes: Notes,
 }
 
-/// The facts that are read from files.
+/// The parts of a status report that need disk access.
 #[derive(Default)]
 struct OnDisk {
     free_bytes: Option<u64>,
-    /// The begin and the end of the listeners' certificate that expires first.
+    /// The validity period, in seconds since 1970, of the listener certificate that expires first.
     certificate: Option<(i64, i64)>,
     is_way_back_closed: Option<bool>,
 }
@@ -54,7 +54,7 @@ pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
     report
 }
 
-/// Collects the facts of the member, with those of its features and of its front end.
+/// Collects the member's status report, with the additions of its features and of its node.
 pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     let Additions { sources, completion, tls } = observer.additions();
     // After a timeout, the last measurement is reported.
@@ -93,7 +93,7 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
 }
 
 impl Observer {
-    /// Returns the facts of this member, without its checks.
+    /// Returns this member's own status report, without running its checks.
     pub async fn facts(self: &Arc<Observer>) -> NodeFacts {
         report(self).await.facts
     }
@@ -133,7 +133,8 @@ async fn in_memory(observer: &Observer) -> NodeFacts {
     }
 }
 
-/// Reads on another thread: the disk may hang, and this one may carry raft's messages.
+/// Reads the disk-dependent facts on a blocking thread: the disk may hang, and the calling thread
+/// may carry raft's messages.
 async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> OnDisk {
     if observer.replica.stall().is_some() {
         return OnDisk::default();

@@ -8,10 +8,11 @@ use super::survey::Notes;
 use kat_core::store::{GRANTS_FORMAT, Reader, key_text};
 use kat_proto::authpb::Permission;
 
-/// The most ranges that a status names. The others follow when those are corrected.
+/// The maximum number of duplicate ranges in a status. Others appear once these are corrected.
 const RANGES_MAX: usize = 20;
 
-/// Adds a notice for each such range. Only administrators see it, so it leaves the health alone.
+/// Adds a notice for each key range on which a role has several permissions. Only administrators
+/// see the notice, so it does not affect the health.
 pub(super) fn note_duplicates(reader: &Reader, notes: &mut Notes) {
     let (mut left, replaces) = (RANGES_MAX, GRANTS_FORMAT <= reader.format());
     for role in reader.roles() {

@@ -1,4 +1,4 @@
-//! [`Samples`]: what the member did in the last hour, in steps of ten seconds.
+//! [`Samples`]: the member's load and latencies in the last hour, in steps of ten seconds.
 //!
 //! The member takes the samples all the time, so the dashboard shows what happened before it was
 //! opened. A sample reads a few counters that exist anyway.
@@ -21,19 +21,20 @@ const EVERY: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: one hour of them, in less than 50 KiB.
 const SAMPLES_MAX: usize = 360;
 
-/// One step. The rates are means of the time since the sample before.
+/// The member's load in one ten-second step. Rates are means since the previous sample.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Sample {
-    /// When it ended, in seconds since 1970.
+    /// The end of the step, in seconds since 1970.
     time: i64,
     /// Puts per second.
     puts: f64,
     /// Ranges per second.
     gets: f64,
     watchers: u64,
-    /// In how many milliseconds 99 of 100 syncs of the log were done; `None` without a sync.
+    /// The 99th percentile of the raft log's fsync time, in milliseconds; `None` without an fsync.
     sync: Option<f64>,
-    /// The same for ranges, and for puts, txns and deletions.
+    /// The 99th percentile of the latency of ranges, in milliseconds. `write` is that of puts, txns
+    /// and deletions.
     read: Option<f64>,
     write: Option<f64>,
     /// Bytes of the store on disk.
@@ -47,7 +48,7 @@ pub struct Sample {
 pub(super) struct Samples(Mutex<VecDeque<Sample>>);
 
 impl Samples {
-    /// The samples after a time.
+    /// Returns the samples taken after `time`, which is in seconds since 1970.
     pub(super) fn after(&self, time: i64) -> Vec<Sample> {
         self.0.lock().iter().filter(|sample| sample.time > time).copied().collect()
     }
@@ -61,13 +62,13 @@ impl Samples {
     }
 }
 
-/// Counters of a member, which only grow.
+/// One reading of a member's cumulative counters.
 #[derive(Clone, Debug)]
 struct Counts {
     at: Instant,
     puts: u64,
     gets: u64,
-    /// The durations of syncs, reads and writes.
+    /// The latency histograms of fsyncs, reads and writes.
     times: [Times; 3],
 }
 
@@ -83,7 +84,7 @@ impl Counts {
         }
     }
 
-    /// The step from earlier counters to these.
+    /// Returns the sample for the interval from the reading `before` to this reading.
     fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64, memory: u64) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
         let [sync, read, write] = [0, 1, 2].map(|at| {
@@ -109,7 +110,7 @@ fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// A number with two decimals.
+/// Rounds a number to two decimals.
 fn rounded(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }

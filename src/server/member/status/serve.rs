@@ -19,15 +19,15 @@ use super::own::{self, OwnReport};
 use super::samples;
 use super::survey::hide_names;
 
-/// The pause between two reads.
+/// The pause between two probing linearizable reads.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
-/// The route of the peer port.
+/// Returns the peer port's route on which the member reports its own status.
 pub(in crate::member) fn for_members(observer: &Arc<Observer>) -> Router {
     Router::new().route(OWN_PAGE, get(own_report)).with_state(Arc::clone(observer))
 }
 
-/// Only a member gets the names of keys and clients.
+/// Serves the member's own status. Only a cluster member gets the names of keys and clients.
 async fn own_report(
     State(observer): State<Arc<Observer>>,
     uri: Uri,
@@ -46,7 +46,8 @@ async fn own_report(
     Json(report)
 }
 
-/// Registers the queries `status`, `ping` and `samples`. A node answers the first with its verdict.
+/// Registers the queries `status`, `ping` and `samples`. A node's response to `status` has the
+/// health verdict.
 pub(in crate::member) fn register(observer: &Arc<Observer>) {
     let (queries, own) = (observer.peers.queries(), Arc::clone(observer));
     queries.register("status", move |()| {
@@ -66,7 +67,8 @@ pub(in crate::member) fn register(observer: &Arc<Observer>) {
     });
 }
 
-/// Drops the handlers and the additions of a member: they hold the store open.
+/// A guard that unregisters a member's query handlers and status callbacks when dropped, because
+/// they keep the store open.
 struct Registered(Arc<Observer>);
 
 impl Drop for Registered {
@@ -76,7 +78,8 @@ impl Drop for Registered {
     }
 }
 
-/// Observes the member. Its queries and additions end when this future is dropped.
+/// Returns the task that collects the member's status data. Dropping it unregisters the member's
+/// queries and status callbacks.
 pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
     let registered = Registered(Arc::clone(observer));
     let disk = Arc::clone(&observer.disk);
@@ -94,8 +97,8 @@ pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = (
     }
 }
 
-/// Tries reads, so that a status can tell a member that is stuck from one that is late. It logs
-/// when a member with a raft leader stops and resumes replicating.
+/// Tries a linearizable read periodically, so that a status can distinguish a stuck member from a
+/// slow one. Logs when a member with a raft leader stops and resumes replicating.
 pub(in crate::member) async fn try_reads(observer: Arc<Observer>) {
     let (mut is_logged, mut had_leader) = (false, false);
     loop {

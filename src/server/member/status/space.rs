@@ -13,9 +13,9 @@ use kat_proto::etcdserverpb::AlarmType;
 use kat_proto::units::size;
 use kat_wire::api::{Load, Writer};
 
-/// The status warns of a store above this percentage of its quota.
+/// The percentage of the quota above which the status warns that the store is nearly full.
 pub const WARNING_PERCENT: i64 = 80;
-/// A store that needs less than this percentage may keep its history.
+/// The percentage of the quota in use below which a defragmentation suffices, without a compaction.
 const ROOMY_PERCENT: u64 = 70;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -44,12 +44,13 @@ impl Cause {
     }
 }
 
-/// The contents of a store that is nearly full, and its main writer; `None` while it has space.
+/// The usage by prefix of a nearly full store, and the client that writes most; `None` while the
+/// store has space.
 #[derive(Default)]
 pub(super) struct Space(Mutex<Option<(Usage, Option<Writer>)>>);
 
 impl Space {
-    /// Follows the store, and logs the cause once for each alarm `NOSPACE`. It never returns.
+    /// Monitors the store's usage, and logs the cause once for each `NOSPACE` alarm. Never returns.
     pub(super) async fn run(&self, reader: &Reader, load: &Load) {
         let mut is_logged = false;
         loop {
@@ -66,8 +67,8 @@ impl Space {
         }
     }
 
-    /// Adds the contents to a report. The size of the history decides the advice, so it is as new
-    /// as the other sizes; the prefixes may be a second old.
+    /// Adds the usage of a nearly full store to a report. The history's size decides the advice, so
+    /// it is read now, like the other sizes; the prefixes may be a second old.
     pub(super) fn describe(&self, reader: &Reader, facts: &mut NodeFacts, notes: &mut Notes) {
         if facts.alarms.is_empty() && !is_nearly_full(reader.sizes()) {
             return;
@@ -98,7 +99,7 @@ fn log(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
         Cause::History => ("old revisions", &*usage.history_prefix),
         Cause::Live => ("live keys", usage.largest.first().map_or(&[][..], |it| &it.prefix)),
     };
-    // Only the member that serves the client knows it; all members write this line.
+    // Only the member that serves the client knows that client; all members write this line.
     let (client, prefix) = (load.writer(prefix).map(|writer| writer.client), key_text(prefix));
     let (event, hint) = ("store_full", "for the remedy, see: kat-agent status");
     tracing::warn!(event, live, history, prefix, client, hint, "the store is filled by {cause}");

@@ -14,10 +14,10 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_wire::api::ClientCertificate;
 
-/// A client certificate that expires within this time is in the status.
+/// The remaining validity, in seconds, below which a client certificate appears in the status.
 pub const EXPIRES_SOON_SECONDS: i64 = 30 * 24 * 3600;
 
-/// All members, as one of them sees them.
+/// The status of all members, as one member has collected it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Survey {
@@ -25,36 +25,37 @@ pub struct Survey {
     pub cluster: String,
     /// The time of the survey.
     pub now: Timestamp,
-    /// Whether stock etcd can be a member.
+    /// Whether the cluster is in the compatible phase, in which stock etcd can be a member.
     pub is_compatible: bool,
-    /// The members.
+    /// One row for each member.
     pub rows: Vec<Row>,
 }
 
-/// One member, from its observation to the verdict. It dereferences to its released part.
+/// One member's row in a status survey. It dereferences to `NodeStatus`, its public part.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
-    /// Its state and its facts.
+    /// The member's state and its own report.
     pub node: NodeStatus,
-    /// The rest.
+    /// The fields that `NodeStatus` does not have.
     pub extra: Extra,
 }
 
-/// The part of a member's row that [`NodeStatus`] cannot get, because releases have exported it.
+/// The fields of a member's row that cannot be added to [`NodeStatus`], because releases have
+/// exported that type.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Extra {
-    /// The program that it runs, if known.
+    /// The program that the member runs, if known.
     pub program: Option<Program>,
-    /// Whether `migrate finish` has closed its way back to etcd, if known.
+    /// Whether `migrate finish` has made the member's return to etcd impossible, if known.
     pub is_way_back_closed: Option<bool>,
-    /// Where clients connect to it.
+    /// The member's client URLs.
     pub client_urls: Vec<String>,
-    /// The notes of its features, if it has answered.
+    /// The status notes of the member's features, if the member has responded.
     pub notes: Notes,
 }
 
-/// The program of a member.
+/// The program that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Program {
@@ -64,30 +65,30 @@ pub enum Program {
     Etcd,
 }
 
-/// The additions of a member's features to the status.
+/// The details, lines and problems that a member's features add to the status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Notes {
     #[serde(skip)]
     name: String,
-    /// Facts for the JSON, by feature.
+    /// The details for the JSON output, by feature.
     pub details: BTreeMap<String, Value>,
-    /// Lines for the text and the page.
+    /// The lines for the text output and the status web page.
     pub lines: Vec<Line>,
-    /// Problems, which count for the verdict.
+    /// The problems, which count for the health verdict.
     pub problems: Vec<Problem>,
     /// The client certificates that expire soon.
     pub certificates: Vec<ClientCertificate>,
-    /// The notes that name keys or clients.
+    /// The notes that name keys or clients, which only administrators may see.
     private: Option<Box<Notes>>,
 }
 
 /// A line of the status, below the table of members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Its subject, in a word.
+    /// The line's subject in one word, such as `Disk`.
     pub heading: String,
-    /// The rest.
+    /// The text after the heading.
     pub text: String,
 }
 
@@ -130,7 +131,7 @@ impl DerefMut for Row {
 }
 
 impl Row {
-    /// The row of a listed member, before it has answered anything.
+    /// Creates the row of a member from its member list entry, before it has responded.
     pub fn of(member: &Member) -> Row {
         let node = NodeStatus {
             name: member.name.clone(),
@@ -151,27 +152,27 @@ impl Row {
         Row { node, extra: Extra { client_urls: member.client_ur_ls.clone(), ..Extra::default() } }
     }
 
-    /// Whether the member has answered just now.
+    /// Whether the member has responded in this survey.
     pub fn is_up(&self) -> bool {
         self.state == MemberState::Up
     }
 
-    /// The facts of the member, if it has answered just now.
+    /// Returns the member's own report, if the member has responded in this survey.
     pub fn fresh(&self) -> Option<&NodeFacts> {
         self.facts.as_ref().filter(|_| self.is_up())
     }
 
-    /// The results of its checks, if it has just run any.
+    /// Returns the results of the member's checks, if it has run any in this survey.
     pub fn checks(&self) -> Option<&Checks> {
         self.fresh()?.checks.as_ref()
     }
 
-    /// Whether its linearizable read has succeeded.
+    /// Whether the member's linearizable read has succeeded in this survey.
     pub fn is_current(&self) -> bool {
         self.checks().is_some_and(|checks| checks.is_current)
     }
 
-    /// The health of the cluster without this member.
+    /// Returns the cluster's health if this member is lost: degraded for a voter, ok for a learner.
     pub fn health_without(&self) -> Health {
         if self.role == Role::Voter { Health::Degraded } else { Health::Ok }
     }
@@ -183,7 +184,7 @@ impl Row {
 }
 
 impl Notes {
-    /// Empty notes of the member with this name.
+    /// Creates empty notes for the member `name`.
     pub fn of(name: &str) -> Notes {
         Notes { name: name.to_owned(), ..Notes::default() }
     }
@@ -193,12 +194,13 @@ impl Notes {
         self.name.clone()
     }
 
-    /// Returns the place for notes that name keys or clients, which only administrators may see.
+    /// Returns the private notes, for text that names keys or clients. Only administrators see
+    /// them.
     pub fn private(&mut self) -> &mut Notes {
         self.private.get_or_insert_with(|| Box::new(Notes::of(&self.name)))
     }
 
-    /// Moves those notes to the others.
+    /// Merges the private notes, which name keys or clients, into the public notes.
     pub fn reveal(&mut self) {
         let Some(private) = self.private.take() else { return };
         self.details.extend(private.details);
@@ -211,7 +213,8 @@ impl Notes {
         self.details.insert(name.to_owned(), serde_json::to_value(value).unwrap_or_default());
     }
 
-    /// Adds the member's part of a line. The status puts its name before the text.
+    /// Adds the member's text to the status line `heading`. The member's name is put before the
+    /// text.
     pub fn line(&mut self, heading: &str, text: impl Into<String>) {
         self.lines.push(Line { heading: heading.to_owned(), text: text.into() });
     }

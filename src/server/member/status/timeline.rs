@@ -1,8 +1,8 @@
-//! [`Timeline`]: what a member remembers for its status, because only time shows it.
+//! [`Timeline`]: the part of a member's status that must be tracked over time.
 //!
-//! The raft log counts how long its syncs took since the member started. The difference between
-//! two such counts shows whether the disk is slow now. What other members said about themselves
-//! is kept, because they say nothing once they are down.
+//! The raft log has a histogram of its fsync times since the member started. The difference between
+//! two readings shows whether the disk is slow now. The peers' last reports are kept, because a
+//! peer reports nothing once it is down.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,21 +14,23 @@ use super::facts::NodeFacts;
 use super::histogram::{Times, percentile, since};
 use kat_core::replica::Replica;
 
-/// How often the member looks for a raft leader.
+/// How often the member checks whether it has a raft leader.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Looks between two counts of the syncs, and how many counts are kept: those of five minutes.
+/// The number of leader checks between two readings of the fsync histogram. `COUNTS_MAX` readings
+/// cover five minutes.
 const LOOKS_PER_COUNT: u64 = 15;
 const COUNTS_MAX: usize = 21;
 
-/// What a member remembers.
+/// The status data that a member tracks over time: fsync times, periods without a leader or without
+/// reads, and the peers' last reports.
 pub(super) struct Timeline {
     started: Instant,
     syncs: Mutex<VecDeque<Times>>,
-    /// Since when there is no raft leader.
+    /// The time since which there is no raft leader.
     leaderless: Mutex<Option<Instant>>,
-    /// Since when linearizable reads have failed.
+    /// The time since which linearizable reads have failed.
     stalled: Mutex<Option<Instant>>,
-    /// What other members said last, by id.
+    /// The peers' last status reports, by member ID.
     others: Mutex<BTreeMap<String, NodeFacts>>,
 }
 
@@ -73,7 +75,7 @@ impl Timeline {
         *since = if has_succeeded { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
-    /// For how many seconds linearizable reads have failed.
+    /// Returns the seconds for which linearizable reads have failed; `None` while they succeed.
     pub(super) fn stalled_seconds(&self) -> Option<u64> {
         self.stalled.lock().map(|since| since.elapsed().as_secs())
     }
@@ -86,33 +88,33 @@ impl Timeline {
         }
     }
 
-    /// For how many seconds the member has run.
+    /// Returns the member's uptime, in seconds.
     pub(super) fn up_seconds(&self) -> u64 {
         self.started.elapsed().as_secs()
     }
 
-    /// For how many seconds there has been no raft leader.
+    /// Returns the seconds for which there has been no raft leader; `None` while there is one.
     pub(super) fn leaderless_seconds(&self) -> Option<u64> {
         self.leaderless.lock().map(|since| since.elapsed().as_secs())
     }
 
-    /// Keeps what a member said about itself.
+    /// Stores a peer's latest status report.
     pub(super) fn keep(&self, facts: &NodeFacts) {
         self.others.lock().insert(facts.member.clone(), facts.clone());
     }
 
-    /// Forgets what a member said, because it runs another program now.
+    /// Forgets a peer's last status report, because the peer runs stock etcd now.
     pub(super) fn forget(&self, member: &str) {
         self.others.lock().remove(member);
     }
 
-    /// What a member said about itself when it last answered.
+    /// Returns a peer's last status report.
     pub(super) fn last_facts(&self, member: &str) -> Option<NodeFacts> {
         self.others.lock().get(member).cloned()
     }
 
-    /// In how many milliseconds 99 of 100 syncs were done in the last minutes; if there were
-    /// none, since the member started.
+    /// Returns the 99th percentile of fsync times in the last five minutes, in milliseconds. If
+    /// there were no fsyncs then, it covers the time since the member started.
     pub(super) fn sync_p99_millis(&self, now: &[(f64, u64)]) -> Option<f64> {
         let counts = self.syncs.lock();
         let seconds = counts.front().and_then(|before| percentile(&since(now, before)));
