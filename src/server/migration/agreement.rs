@@ -1,5 +1,5 @@
-//! Compares members, leases and users with the other members of a compatible cluster, and keeps
-//! the roles in the lists of stock members right.
+//! Compares members, leases and users with the other members of a compatible cluster, and corrects
+//! the voter and learner roles in the member lists of stock etcd members.
 //!
 //! A difference is reported, and prevents `migrate finish`. It raises no alarm: clusters of etcd
 //! have served for years with a leftover lease or member, and the alarm would stop their writes.
@@ -14,16 +14,19 @@ use kat_core::replica::Replica;
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
 
-/// How often the members are compared, and how soon again after a difference or without an answer.
+/// How often members, leases and users are compared with the peers while they are equal.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
+/// The pause before the next comparison, after a difference or without any response.
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// The time for the members to settle, after a start or a change of members.
+/// The pause before a comparison, so that the members settle after a start or a membership change.
 const SETTLE_FOR: Duration = Duration::from_secs(1);
-/// How often the roles are looked at here, and at stock members while there is a learner.
+/// How often the voter and learner roles in the local member list are checked.
 const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How often the roles in stock members' lists are checked while there is a learner.
 const ASK_EVERY: Duration = Duration::from_secs(10);
 
-/// Does both. It never returns.
+/// Compares members, leases and users with the peers, and corrects wrongly listed roles. Never
+/// returns.
 pub(super) async fn watch(replica: &Replica, peers: &Transport) {
     tokio::join!(compare(replica, peers), keep_roles(replica, peers));
 }

@@ -1,4 +1,4 @@
-//! `kat-agent migrate back`: converts the directory of a stopped member into one of stock etcd.
+//! `kat-agent migrate back`: converts a stopped member's data directory to stock etcd's format.
 //!
 //! The file `back` exists from before the first change until after the last. Only while it does
 //! may either set of files be discarded: etcd's before `snap` is exchanged, and kat's after that.
@@ -28,22 +28,23 @@ use kat_proto::ids::LogIndex;
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
 const WAL_FILE: &str = "0000000000000000-0000000000000000.wal";
 
-/// etcd preallocates two WAL files when it starts.
+/// The bytes of the two WAL files that etcd preallocates when it starts.
 const PREALLOCATED_BYTES: u64 = 128 << 20;
 
-/// A member that was given back to etcd.
+/// The result of `migrate back`: a member whose data directory was converted to etcd's format.
 #[derive(Debug)]
 pub struct Returned {
     pub identity: Identity,
     pub cluster_version: Option<String>,
-    /// The last entry in the database; the WAL has all later ones.
+    /// The index of the last entry applied to the database; the WAL has all later entries.
     pub applied: LogIndex,
     pub wal_dir: PathBuf,
     /// The size of the database, if etcd needs a larger quota for it.
     pub excess: Option<Excess>,
 }
 
-/// Gives a data directory back to etcd; `None` if it was etcd's already. This blocks.
+/// Converts a data directory back to etcd's format. Returns `None` if it was etcd's already. This
+/// blocks.
 pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>, Failure> {
     refuse_node(data_dir).map_err(|_node| no_way_back(&NoWayBack::Finished))?;
     let mut files = Files::new(data_dir, wal_dir);
@@ -82,7 +83,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>,
     Ok(returned)
 }
 
-/// Writes etcd's files, and commits them.
+/// Writes etcd's database and WAL, and commits the conversion by exchanging `snap`.
 fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
@@ -118,8 +119,9 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
 }
 
-/// Bitnami's script updates the member in `member_id`, and deletes the data after a removal that
-/// its hook has logged. The member may have joined again since, under another id.
+/// Corrects the files of Bitnami's script, which updates the member named in `member_id`, and
+/// deletes the data after a removal that its hook has logged. The member may have joined again
+/// since, under another ID.
 fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Report> {
     let recorded = member_dir.with_file_name("member_id");
     if !recorded.is_file() {
@@ -131,7 +133,7 @@ fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Re
     remove(&data_dir.with_file_name("member_removal.log"))
 }
 
-/// Completes a way back that is committed, and discards one that is not.
+/// Completes an interrupted `migrate back` that was committed, and discards one that was not.
 pub(super) fn resume(files: &Files) -> Result<(), Report> {
     if !files.has(GOING_BACK) {
         return Ok(());

@@ -13,29 +13,30 @@ use kat_core::store::stock::Limits;
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Program;
 
-/// A directory that kat can take over.
+/// The result of `migrate check` for an etcd data directory that kat can take over.
 #[derive(Debug)]
 pub struct Checked {
     pub identity: Identity,
     pub cluster_version: Option<String>,
     /// The revision of the database. The WAL may have later writes.
     pub revision: i64,
-    /// The free space that the takeover needs, and that there is.
+    /// The free disk space that the takeover needs, in bytes.
     pub disk_bytes: u64,
+    /// The free disk space that there is, in bytes.
     pub free_bytes: u64,
-    /// An estimate of the time until the first read.
+    /// The estimated seconds from the start of the takeover until the first read.
     pub seconds: u64,
-    /// The other members: id, name, and program if they have answered.
+    /// The other members: ID, name, and the program that each runs if it has responded.
     pub others: Vec<(MemberId, String, Option<String>)>,
 }
 
-/// Checks the directory of a stopped etcd, and asks the other members. This blocks.
+/// Checks the data directory of a stopped etcd, and queries the other members. This blocks.
 pub async fn check(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     tls: &TlsFiles,
 ) -> Result<Checked, Failure> {
-    // The flag of the member is not known here, and only the list of other members depends on it.
+    // The member's `--max-learners` is unknown here, and affects only the list of other members.
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
     let Some(plan) = reading(|| Plan::read(data_dir, wal_dir, limits))? else {
         let (what, fix) = match Files::new(data_dir, wal_dir).has(LOG) {
@@ -46,7 +47,7 @@ pub async fn check(
         };
         return Err(Kind::TAKEOVER.report(format!("{} {what}", data_dir.display()), fix).into());
     };
-    // Without files, members with TLS are reported as not answering.
+    // Without TLS files, members that use TLS are reported as not responding.
     let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
     let others = others::ask(&plan, &transport(tls.transpose()?, None)?).await?;
     let (imported, row_bytes) = reading(|| plan.measure())?;
@@ -69,7 +70,7 @@ pub async fn check(
     })
 }
 
-/// Reports a panic in a reader of etcd's files as an error: they may be damaged in any way.
+/// Runs `work`, and turns a panic into an error, because etcd's files may be damaged in any way.
 fn reading<T>(work: impl FnOnce() -> Result<T, Report>) -> Result<T, Report> {
     catch(work).unwrap_or_else(|why| {
         let fix = "nothing was changed: check that etcd itself starts on this directory";

@@ -1,12 +1,11 @@
-//! Compares the store of a compatible member with those of the others, and logs the phase.
+//! Compares a member's store with its peers' during the compatible phase, and logs the phase.
 //!
-//! Two programs apply the same log here, so HashKV is compared without being asked for: at the
-//! start, after each compaction, whose hash costs nothing, and every ten minutes. Hashes are
-//! comparable if their compact revisions are equal. HashKV covers only keys; `agreement.rs`
-//! compares the rest.
+//! Two programs apply the same log in this phase, so HashKV is compared automatically: at startup,
+//! after each compaction, whose hash costs nothing, and every ten minutes. Hashes are comparable if
+//! their compact revisions are equal. HashKV covers only keys; `agreement.rs` compares the rest.
 //!
 //! If a quorum of stock members agrees on another hash, this member records that in
-//! `member/diverged` and exits. It then refuses to start and to go back. Any other difference
+//! `member/diverged` and exits. It then refuses to start and to migrate back. Any other difference
 //! raises the alarm `CORRUPT`, as in etcd.
 
 use std::collections::BTreeMap;
@@ -28,12 +27,13 @@ use kat_upkeep::hashes::{self, majority, others};
 use kat_wire::net::blocking::run_blocking;
 use kat_wire::transport::{Transport, check_stock_version};
 
-/// How often the phase and the compactions are looked at.
+/// How often the migration phase and new compactions are polled.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// How often the whole store is compared, and how soon again if no member could be compared.
+/// How often the hash of the whole store is compared with the peers'.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
+/// The pause before the next comparison if no peer had a comparable hash.
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// How often a member is asked for one hash.
+/// The maximum number of requests to one peer for one hash.
 const ATTEMPTS_MAX: usize = 4;
 /// How often the operator is reminded that the migration can be finished.
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
@@ -102,7 +102,8 @@ async fn await_finish(replica: &Replica, peers: &Transport) {
     }
 }
 
-/// Compares until this member has diverged, and returns the difference.
+/// Compares hashes with the peers until this member has diverged, and then describes the
+/// difference.
 async fn compare(replica: &Replica, peers: &Transport) -> String {
     let (mut next_scan, mut compacted) = (Instant::now(), 0);
     loop {
@@ -116,7 +117,7 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
                 compacted = hashed.revision;
                 hashed
             }
-            // A member that has just started compares what it has caught up with.
+            // A member that has just started catches up before it compares.
             None if Instant::now() >= next_scan && replica.linearize().await.is_ok() => {
                 next_scan = Instant::now() + COMPARE_EVERY;
                 check_versions(replica, peers).await;
@@ -141,7 +142,7 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
     }
 }
 
-/// Tells whether any key is known to exist at a revision. Without one, a scan and a compaction
+/// Returns whether any key is known to exist at a revision. Without a key, a scan and a compaction
 /// give different hashes, in etcd too.
 async fn has_keys(replica: &Replica, revision: i64) -> bool {
     let (reader, key, range_end) = (replica.reader().clone(), "\0".into(), "\0".into());
@@ -149,8 +150,9 @@ async fn has_keys(replica: &Replica, revision: i64) -> bool {
     matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
 }
 
-/// Warns of stock members that check permissions differently. A takeover refuses those, but a new
-/// member cannot know that authentication is on, and it may be enabled later.
+/// Logs an error for stock members whose version checks permissions differently. A takeover refuses
+/// such members, but a new member cannot know that authentication is on, and it may be enabled
+/// later.
 async fn check_versions(replica: &Replica, peers: &Transport) {
     for member in replica.reader().members() {
         let id = MemberId(member.id);
@@ -165,7 +167,8 @@ async fn check_versions(replica: &Replica, peers: &Transport) {
     }
 }
 
-/// Returns the comparable hashes of the other members. One that differs was given twice.
+/// Returns the peers' hashes that are comparable with `own`. A differing hash counts only if the
+/// peer has returned it twice.
 async fn ask(replica: &Replica, peers: &Transport, own: Hashed) -> BTreeMap<MemberId, u32> {
     let answers = join_all(others(replica).into_iter().map(async |member| {
         let (mut attempts, mut previous) = (0, None);
@@ -182,7 +185,8 @@ async fn ask(replica: &Replica, peers: &Transport, own: Hashed) -> BTreeMap<Memb
     answers.await.into_iter().flatten().collect()
 }
 
-/// Logs the result of a comparison, or raises the alarm. An error means that this member stops.
+/// Logs the result of a hash comparison, or raises the `CORRUPT` alarm. An error means that this
+/// member has diverged and must stop.
 async fn act(
     replica: &Replica,
     peers: &Transport,
@@ -221,9 +225,9 @@ async fn act(
 #[derive(Debug, PartialEq, Eq)]
 enum Comparison {
     Equal,
-    /// A quorum of stock members has this other hash.
+    /// A quorum of stock members agrees on the given hash, which differs from this member's.
     Diverged(u32),
-    /// These members differ from this one, and will not stop by themselves.
+    /// The listed members differ from this member, and will not stop by themselves.
     Differ(Vec<MemberId>),
 }
 

@@ -14,24 +14,25 @@ use kat_proto::paths::unless_missing;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 
-/// etcd's directories after the takeover, and the extension of WAL files that stay in theirs.
+/// The name of etcd's `snap` directory after a takeover.
 pub(super) const OLD_SNAP: &str = "snap.imported";
+/// The name of etcd's WAL directory after a takeover, and the extension of WAL files left in place.
 pub(super) const OLD_WAL: &str = "wal.imported";
-/// The new `snap` directory of the way back before the exchange, and kat's marker after it.
+/// The staged `snap` directory of `migrate back`; after the exchange, kat's marker has this name.
 pub(super) const NEW_SNAP: &str = "snap.back";
-/// The file that exists while the way back is incomplete. It holds the directory of the new WAL.
+/// The file that exists while `migrate back` is incomplete. It holds the directory of the new WAL.
 pub(super) const GOING_BACK: &str = "back";
-/// The file that holds the `--wal-dir` of a compatible member, for the way back.
+/// The file that holds a member's `--wal-dir` in the compatible phase, for `migrate back`.
 pub(super) const WAL_DIR: &str = "wal-dir";
-/// The file that holds the quota of a compatible member in bytes, for the way back.
+/// The file that holds a member's quota in bytes in the compatible phase, for `migrate back`.
 pub(super) const QUOTA: &str = "quota";
 /// The file that says that the store differs from that of stock members.
 pub(super) const DIVERGED: &str = "diverged";
 
-/// The space that stays free after a conversion, for the first writes.
+/// The disk space, in bytes, that must stay free after a conversion, for the first writes.
 pub(super) const MARGIN_BYTES: u64 = 32 << 20;
 
-/// The directories of a member.
+/// The member directory and the WAL directory that a migration works in.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     pub(super) member_dir: PathBuf,
@@ -46,7 +47,7 @@ impl Files {
         Files { member_dir, wal_dir }
     }
 
-    /// Pins the directory of etcd's WAL, unless it is a plain one that a takeover renames.
+    /// Pins etcd's WAL directory, unless it is the plain `member/wal`, which a takeover renames.
     pub(super) fn pin_wal(&self) -> Result<Vec<Pin>, Report> {
         let path = &self.wal_dir;
         let stays = *path != self.path(WAL) || path.is_symlink() || is_mount_point(path);
@@ -66,8 +67,8 @@ impl Files {
         marker::has_database(&self.path(marker::SNAP))
     }
 
-    /// Tells whether the directory is etcd's. Files of kat beside etcd's are then left from an
-    /// interrupted conversion; without the sign of one, nothing may be discarded.
+    /// Returns whether the directory belongs to etcd. kat's files beside etcd's must then be left
+    /// from an interrupted conversion: without the sign of one, nothing may be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
         self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(GOING_BACK))
     }
@@ -86,7 +87,7 @@ impl Files {
         sync(&self.member_dir)
     }
 
-    /// Refuses a member whose store was found to differ.
+    /// Refuses a member whose store was found to differ from that of the stock members.
     pub(super) fn refuse_diverged(&self) -> Result<(), Report> {
         if !self.has(DIVERGED) {
             return Ok(());

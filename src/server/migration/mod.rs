@@ -1,4 +1,5 @@
-//! Migration from stock etcd: the takeover of a data directory, the way back, and the end.
+//! Migration from stock etcd: the takeover of a data directory, the conversion back, and the
+//! finish.
 //!
 //! ```text
 //!            kat-agent etcd                  migrate finish
@@ -16,7 +17,7 @@
 //! kat members vote and lead in a compatible cluster. A voter that never campaigned could hold the
 //! only other copy of a committed entry, and block every election.
 //!
-//! - `plan.rs` locks and verifies etcd's files, and `others.rs` asks the other members. Neither
+//! - `plan.rs` locks and verifies etcd's files, and `others.rs` queries the other members. Neither
 //!   changes anything; `check.rs` is the command that runs only these.
 //! - `releases.rs` refuses a member whose entries or users depend on the release of etcd.
 //! - `takeover.rs` and `back.rs` convert the directory; `files.rs` has the names of its files.

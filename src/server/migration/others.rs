@@ -1,4 +1,4 @@
-//! Asks the other members which program they run, before a member joins them.
+//! Queries the other members for the program that they run, before a takeover joins them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use kat_proto::ids::MemberId;
 use kat_wire::net::tls::{ClientTls, TlsOptions};
 use kat_wire::transport::{Program, Transport, check_stock_version, overwrites_role};
 
-/// How long a member has to answer. One that is being taken over itself does not.
+/// The timeout for a peer's response. A peer that is being taken over itself does not respond.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// The files with which a command connects over TLS.
+/// The CA, certificate and key files with which a command connects over TLS.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
     pub authority: Option<PathBuf>,
@@ -41,10 +41,10 @@ impl TlsFiles {
     }
 }
 
-/// Another member, and its program if it has answered.
+/// A peer, and the program that it runs if it has responded.
 pub(super) type Other = (Member, Option<Program>);
 
-/// Asks the other members, and refuses a cluster that kat cannot be a member of.
+/// Queries the peers for their programs, and refuses a cluster that kat cannot be a member of.
 pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>, Report> {
     let own = plan.takeover.identity().member.0;
     let members = plan.takeover.members().into_iter().filter(|member| member.id != own);
@@ -63,7 +63,7 @@ pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>
     Ok(others)
 }
 
-/// Refuses to join a member that runs this program.
+/// Refuses the takeover if kat cannot share a cluster with a peer that runs `program`.
 fn check_program(
     member: &Member,
     program: &Program,
@@ -88,8 +88,9 @@ fn check_program(
     Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why))
 }
 
-/// Refuses to join a stock member that lists a member with another role than raft gives it, unless
-/// kat can correct that. The two would decide differently on a promotion or a new learner.
+/// Refuses the takeover if a stock member lists a member with another role than raft gives it,
+/// unless kat can correct that. kat and etcd would decide differently on a promotion or a new
+/// learner.
 async fn check_roles(
     plan: &Plan,
     transport: &Transport,
@@ -136,8 +137,9 @@ pub(crate) async fn silent_members(
     Ok(are_silent.then(|| others.into_iter().map(|(member, _)| member).collect()))
 }
 
-/// Checks the other members, and tells whether this one begins as compatible. A restore begins a
-/// cluster of kat, unless stock etcd runs on another directory of it.
+/// Checks the other members, and returns whether this member starts in the compatible phase. A
+/// restored directory starts in the finished phase, unless a peer runs stock etcd or is in the
+/// compatible phase.
 pub(crate) async fn is_compatible(plan: &Plan, transport: &Transport) -> Result<bool, Report> {
     let others = ask(plan, transport).await?;
     if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {

@@ -21,7 +21,7 @@ use kat_proto::small_file;
 use kat_proto::units::size;
 use kat_wire::net::version::Version;
 
-/// The oldest release whose directory can be taken over.
+/// The oldest etcd release whose data directory can be taken over.
 const OLDEST: &str = "3.4";
 
 /// The advice for a member whose files are damaged.
@@ -30,17 +30,17 @@ const REPLACE: &str = "nothing was changed. Start etcd on this directory. If it 
                        etcd does not start and the other members have a quorum, remove this \
                        member, and add it again with a new directory";
 
-/// The files of a stock member that can be taken over.
+/// The locked and verified files of a stopped stock etcd member, ready for a takeover.
 pub(crate) struct Plan {
     pub(super) files: Files,
-    /// The newest database. The takeover also holds the files of the WAL, with their locks.
+    /// The newest bbolt database file. The field `takeover` holds the WAL files, with their locks.
     pub(super) database: File,
     pub(super) database_bytes: u64,
     pub(super) facts: Facts,
     pub(super) takeover: Takeover<File>,
     /// Whether a restore has written the files, and etcd has not served from them.
     pub(super) is_restored: bool,
-    /// The oldest release among the stock members that have answered.
+    /// The oldest release among the stock members that have responded.
     pub(super) stock_release: OnceLock<Release>,
     _locked_database: File,
 }
@@ -57,8 +57,8 @@ impl Plan {
             return Ok(None);
         }
         let locked = open(&files.path(DATABASE))?;
-        // The locks are etcd's, so it cannot start either. NFS gives an exclusive one only for a
-        // file that is open for writing.
+        // etcd uses the same locks, so it cannot start meanwhile. The lock is shared, because NFS
+        // gives an exclusive lock only for a file that is open for writing.
         lock(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
         let log = read_log(&files)?;
         let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
@@ -68,7 +68,7 @@ impl Plan {
         }
         let mut needs_roster = facts.needs_roster();
         if let Some((index, term)) = newest.filter(|_| is_restored) {
-            // The restore of 3.4 leaves the term and the members of the old cluster there.
+            // etcd 3.4's restore leaves the old cluster's term and members in the database.
             needs_roster = facts.term != term;
             if facts.index != index {
                 return Err(unfit(Unfit::Damaged("it does not belong to the database".to_owned())));
@@ -97,7 +97,7 @@ impl Plan {
         Ok(Some(plan))
     }
 
-    /// Returns the ids of the member.
+    /// Returns the member's cluster ID and member ID.
     pub(crate) fn identity(&self) -> Identity {
         self.takeover.identity()
     }
@@ -124,18 +124,19 @@ impl Plan {
         Err(Kind::TAKEOVER.report(what, format!("nothing was changed; {fix}")))
     }
 
-    /// Reads the whole database as the takeover does, and returns the bytes of its rows too.
+    /// Reads the whole database as the takeover does. Returns its summary and its rows' total
+    /// bytes.
     pub(super) fn measure(&self) -> Result<(Imported, u64), Report> {
         stock::measure(&self.database, self.takeover.source()).map_err(bad_database)
     }
 
-    /// Returns the free space that the takeover of rows with so many bytes needs.
+    /// Returns the free disk space, in bytes, that the takeover of `row_bytes` of rows needs.
     pub(super) fn space(&self, row_bytes: u64) -> u64 {
         // The log is written to a WAL first, and then to tables.
         row_bytes + row_bytes / 10 + 2 * self.takeover.log_bytes() + MARGIN_BYTES
     }
 
-    /// Refuses a takeover that does not fit.
+    /// Refuses a takeover for which the disk has too little free space.
     pub(super) fn check_space(&self) -> Result<(), Report> {
         let directory = &self.files.member_dir;
         if free_bytes(directory) >= self.space(self.database_bytes) {
@@ -255,7 +256,8 @@ fn first_index(path: &Path) -> Option<u64> {
     u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
 
-/// Opens the database. If etcd died while it installed a snapshot, that is the snapshot's.
+/// Opens etcd's database. If etcd died while it installed a snapshot, opens the snapshot's
+/// database.
 fn open_database(files: &Files, newest: Option<(LogIndex, Term)>) -> Result<(File, Facts), Report> {
     let inspect = |path: &Path| {
         let file = open(path)?;
@@ -295,7 +297,7 @@ fn find_base(files: &Files, log: &EtcdLog<File>, needs_roster: bool) -> Result<B
             Err(why) if why.kind() != io::ErrorKind::NotFound => {
                 return Err(disk("read", &path, &why));
             }
-            // As in etcd, an older one may do.
+            // As in etcd, fall back to an older snapshot.
             Ok(Err(Unreadable::Malformed(_))) | Err(_) => {}
         }
     }

@@ -19,11 +19,12 @@ use kat_wire::net::blocking::run_blocking;
 
 /// etcd's quota without `--quota-backend-bytes`.
 const QUOTA_DEFAULT: i64 = 2 << 30;
-/// How often the size of the store is looked at, and the pause after a warning.
+/// How often the store's size is compared with the quota.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// The pause after a warning that the store is too large for etcd's quota.
 const WARN_EVERY: Duration = Duration::from_secs(3600);
 
-/// A database that leaves less than a tenth of the quota free.
+/// The sizes of an etcd database and its quota, when less than a tenth of the quota is free.
 #[derive(Debug)]
 pub struct Excess {
     database: u64,
@@ -31,7 +32,8 @@ pub struct Excess {
 }
 
 impl Excess {
-    /// Compares a size with a quota; a negative one is none.
+    /// Returns the excess if `database` bytes exceed nine tenths of `quota`. A negative quota is no
+    /// limit.
     fn of(database: u64, quota: i64) -> Option<Excess> {
         let quota = u64::try_from(quota).ok()?;
         (database > quota - quota / 10).then_some(Excess { database, quota })
@@ -65,7 +67,8 @@ fn recorded(files: &Files) -> Option<i64> {
     small_file::read_text(files.path(QUOTA), CONFIG_BYTES_MAX).ok()?.trim().parse().ok()
 }
 
-/// Records the quota for the way back, and warns while the store is near it. It never returns.
+/// Records the quota for `migrate back`, and warns while the store is near the quota. Never
+/// returns.
 pub(super) async fn watch(replica: &Replica, files: &Files) {
     let (files, quota) = (files.clone(), replica.reader().sizes().quota);
     let record = move || match recorded(&files).unwrap_or(QUOTA_DEFAULT) == quota {

@@ -1,11 +1,12 @@
-//! Converts the directory of a stock member into one of kat.
+//! Converts the data directory of a stock etcd member to kat's format.
 //!
 //! The member is written into `member/import` and moved up. The empty `import` directory stays
 //! until the end, as the sign of an incomplete takeover. A start after a crash repeats a takeover
 //! that was not committed, since stock etcd may have run in between, and completes one that was.
 //!
 //! etcd's files stay until the migration is finished or a restored member serves, with names that
-//! end in `.imported`. They are a backup, and no way back: they lack the votes and entries since.
+//! end in `.imported`. They are only a backup, and cannot return the member to etcd: they lack the
+//! later votes and entries.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -29,8 +30,8 @@ use kat_core::store::stock;
 const LOG_EVERY: Duration = Duration::from_secs(2);
 
 /// Makes a data directory ready for kat: takes it over if there is a plan, and completes or
-/// discards an interrupted conversion. The plan comes with the phase that the member begins in.
-/// This blocks. The caller holds the lock of the directory.
+/// discards an interrupted conversion. The plan's `bool` says whether the member starts in the
+/// compatible phase. This blocks. The caller holds the lock of the directory.
 pub(crate) fn take_over(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -76,7 +77,7 @@ pub(crate) fn take_over(
 fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
     let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.path(IMPORT));
     if plan.files.has(LOG) {
-        // An import that was not committed: it becomes a staged one again.
+        // An earlier import was not committed: move its log back into the staging directory.
         let moved = pinned::rename(member_dir.join(LOG), import.join(LOG));
         moved.map_err(|why| disk("repeat the import in", &member_dir, &why))?;
     }
@@ -125,7 +126,7 @@ pub(super) fn complete(files: &Files) -> Result<(), Report> {
     sync(&files.member_dir)
 }
 
-/// Hides the files of a WAL from etcd.
+/// Renames the WAL files in a directory, so that etcd ignores them.
 fn rename_wal_files(directory: &Path) -> Result<(), Report> {
     let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
     for file in wal_files(directory).map_err(cannot_rename)? {
@@ -146,8 +147,8 @@ fn restore_link(files: &Files) -> Result<(), Report> {
     sync(&files.member_dir)
 }
 
-/// Records the `--wal-dir` of a compatible member. With a WAL elsewhere, etcd would bootstrap a new
-/// member after the way back.
+/// Records a member's `--wal-dir` in the compatible phase. If `migrate back` wrote the WAL
+/// elsewhere, etcd would bootstrap a new member.
 pub(crate) fn remember_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
     let files = Files::new(data_dir, wal_dir);
     let wal_dir = wal_dir.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.to_owned()));
@@ -158,7 +159,7 @@ pub(crate) fn remember_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Resul
     }
 }
 
-/// A database that logs how much of it was read.
+/// A reader of etcd's database file that logs the progress of the import.
 struct Progress<'a> {
     file: &'a File,
     size: u64,
