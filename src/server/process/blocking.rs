@@ -3,10 +3,10 @@
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// Runs work that may wait for a disk, after another thread has taken over this one's tasks.
+/// Runs work that may block on a disk, after another thread has taken over this worker's tasks.
 ///
 /// One blocked worker can stop a whole runtime, because an idle worker may leave the sockets and
-/// the timers to it. A node whose disk hangs would then accept no connection.
+/// the timers to the blocked one. A node whose disk hangs would then accept no connection.
 pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),

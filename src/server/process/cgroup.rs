@@ -12,20 +12,21 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 /// The usual mount points. They are also read if no mount has the type of a cgroup, as in sandboxes
 /// that imitate the files.
 const USUAL: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
-/// The limit of version 1, that of version 2, and the size above which version 2 throttles a group.
+/// The cgroup files with memory limits: the limit of version 1, the limit of version 2, and the
+/// size above which version 2 throttles a group.
 const FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
-/// Version 1 writes about 2^63 for no limit.
+/// The value from which a memory limit counts as none. cgroup version 1 writes about 2^63 for none.
 const UNLIMITED_MIN: u64 = 1 << 62;
 
-/// The groups of a process that can limit its memory.
+/// The cgroups of a process that can limit its memory.
 #[derive(Debug)]
 pub(crate) struct Cgroups {
-    /// A mount point, and the path of the group below it.
+    /// Each cgroup's mount point, and the group's path below that mount point.
     places: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Cgroups {
-    /// The groups of this process.
+    /// Finds the cgroups of this process.
     pub(crate) fn own() -> Cgroups {
         let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Cgroups::parse(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"), &USUAL)
@@ -64,7 +65,8 @@ impl Cgroups {
         Cgroups { places }
     }
 
-    /// Reads the lowest limit, in bytes.
+    /// Reads the lowest memory limit of the cgroups and their ancestors, in bytes; `None` if
+    /// unlimited.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         let limits = self.places.iter().flat_map(|(point, group)| {
             group.ancestors().flat_map(move |at| limits(&point.join(at), at == group))
@@ -73,7 +75,7 @@ impl Cgroups {
     }
 }
 
-/// The limits of one group. Version 2 writes `max` for none.
+/// Reads the memory limits of one cgroup, in bytes. Version 2 writes `max` for no limit.
 fn limits(group: &Path, is_own: bool) -> Vec<u64> {
     let read = |file| read_text(group.join(file), SECRET_BYTES_MAX).unwrap_or_default();
     // In version 1, a group may leave its children out of its count.

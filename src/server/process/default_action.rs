@@ -8,10 +8,11 @@ use std::sync::{Arc, LazyLock};
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-/// Whether the command has no handler of its own.
+/// Whether the command has no SIGTERM and SIGINT handlers of its own.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Makes process 1 exit with 128 and the number of the signal, until [`take_over_signals`].
+/// If this is process 1, makes SIGTERM and SIGINT exit with 128 plus the signal's number, until
+/// [`take_over_signals`] is called.
 pub fn exit_on_signals() {
     if std::process::id() != 1 {
         return;
@@ -23,7 +24,7 @@ pub fn exit_on_signals() {
     }
 }
 
-/// Leaves both signals to the handlers that the command has just installed.
+/// Leaves SIGTERM and SIGINT to the handlers that the command has just installed.
 pub fn take_over_signals() {
     IS_UNHANDLED.store(false, Ordering::SeqCst);
 }

@@ -1,19 +1,20 @@
-//! [`Due`]: the time of a task whose lateness is judged by the time of day.
+//! [`Due`]: the deadline of a task whose lateness is judged by the wall clock.
 
 use std::time::{Duration, Instant, SystemTime};
 
-/// A time on both clocks; the one that reaches it first decides. The monotonic clock stands still
-/// while the machine is suspended, and the time of day can be set back.
+/// A deadline on both the monotonic clock and the wall clock; it is reached when either clock
+/// reaches it. The monotonic clock stands still while the machine is suspended, and the wall clock
+/// can be set back.
 #[derive(Clone, Copy, Debug)]
 pub struct Due(Instant, SystemTime);
 
 impl Due {
-    /// The time after a pause from now.
+    /// Returns the deadline that is `pause` from now.
     pub fn after(pause: Duration) -> Due {
         Due(Instant::now() + pause, SystemTime::now() + pause)
     }
 
-    /// Returns the time that is left.
+    /// Returns the time that is left until the deadline, or zero if it has passed.
     pub fn left(self) -> Duration {
         let by_day = self.1.duration_since(SystemTime::now()).unwrap_or_default();
         by_day.min(self.0.saturating_duration_since(Instant::now()))

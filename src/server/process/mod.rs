@@ -1,12 +1,12 @@
 //! Process-wide concerns: signals, resource limits, panics and systemd.
 //!
 //! - `signals.rs`: SIGTERM and SIGINT stop the process; other signals do not.
-//! - `default_action.rs`: they also end a command without a handler that is process 1.
+//! - `default_action.rs`: both signals also end a command that is process 1 and has no handler.
 //! - `notify.rs`: reports readiness to systemd.
 //! - `open_files.rs`: raises the open file limit.
 //! - `blocking.rs`: keeps a wait for a disk from stopping other tasks.
 //! - `cgroup.rs`: finds the memory limit.
-//! - `due.rs`: schedules a task on both clocks.
+//! - `due.rs`: a deadline on both the monotonic clock and the wall clock.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
 //! - `restart.rs`: replaces the process by a new run, for a repair.

@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-/// The variable with the socket of the service manager.
+/// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
 /// How long a service manager that reads nothing may block the caller.
 const SEND_WITHIN: Duration = Duration::from_millis(500);
 
-/// Sends states. An error is only logged: the process works without a service manager.
+/// Sends states such as `READY=1` to systemd. An error is only logged: the process works without a
+/// service manager.
 pub fn notify(states: &[NotifyState<'_>]) {
     if let Some(Err(why)) = env::var_os(SOCKET).map(|socket| send(&socket, states)) {
         tracing::debug!(%why, "cannot reach the service manager");

@@ -5,12 +5,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::errors::{Kind, Report};
 
-/// The largest limit with which a member does not start: the storage engines and the
+/// The highest open file limit with which a member refuses to start: the storage engines and the
 /// listeners alone need about as many files. etcd uses the same number.
 const OPEN_FILES_MIN: u64 = 150;
 
-/// Raises the limit to the hard limit. Each client needs a file descriptor, and the
-/// usual soft limit of 1024 is meant for programs that use `select`.
+/// Raises the open file limit to the hard limit. Each client needs a file descriptor, and the usual
+/// soft limit of 1024 is meant for programs that use `select`.
 pub fn raise_open_files() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {

@@ -2,7 +2,7 @@
 //!
 //! After a panic the data in memory may be wrong, so that no further request may be
 //! served from it. The next start restores the store from the raft log. If that start can repair
-//! the member, the process makes it itself.
+//! the member, the process restarts itself.
 
 use std::io::Write as _;
 use std::panic;
@@ -20,7 +20,8 @@ use kat_proto::report::{Kind, REPAIR, Report};
 use kat_upkeep::repair::Reaction;
 
 /// The advice for a leader that lacks committed entries. The history has forked only if another
-/// member has taken one of its entries. A restart before the next election could cause that.
+/// member has accepted one of the leader's entries. A restart before the next election could cause
+/// that.
 static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "keep this member stopped, and run `kat-agent status`. If the others serve writes within \
@@ -29,8 +30,9 @@ static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Returns the kind of report, the event and the advice for the failure of a disk. By the exit code
-/// of the kind, a supervisor restarts the process unless the disk is broken or has lost data.
+/// Returns the report kind, the log event and the advice for a storage failure; `None` for any
+/// other panic. The kind's exit code makes a supervisor restart the process, unless the disk is
+/// broken or has lost data.
 fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
     let check_disk = "check the kernel log, and replace the disk if it is broken";
     Some(match cause {
@@ -75,18 +77,19 @@ static KNOWN_REPAIR: OnceLock<String> = OnceLock::new();
 /// Whether a thread has panicked.
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
-/// Decides on the failure of a disk.
+/// A callback that decides whether the process exits, restarts or unwinds after a disk failure.
 type Decide = Box<dyn Fn(&Panic) -> Reaction + Send>;
 
 static ON_DISK_FAILURE: Mutex<Option<Decide>> = Mutex::new(None);
 
-/// Sets the function that decides on failures of a disk. It runs in the panic hook.
+/// Sets the callback that decides how the process reacts to a disk failure. It runs in the panic
+/// hook.
 pub(crate) fn on_disk_failure(decide: Decide) {
     *ON_DISK_FAILURE.lock() = Some(decide);
 }
 
-/// Sets what the operator is told to do if the data of this process is damaged. Only the first
-/// call has an effect.
+/// Sets the repair advice that is logged if this process finds damaged data. Only the first call
+/// has an effect.
 pub fn set_repair(text: String) {
     KNOWN_REPAIR.get_or_init(|| text);
 }

@@ -18,15 +18,15 @@ use std::thread;
 
 use crate::log;
 
-/// The program, also after its file was replaced by an upgrade.
+/// A path of the running program that also works after an upgrade has replaced its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
-/// The thread that restarts after a panic meets the panicking one here, before and after it tries.
+/// The barrier at which a panicking thread meets the restart thread, before and after the attempt.
 static RESTARTER: OnceLock<&Barrier> = OnceLock::new();
 
-/// Sets the arguments that start the member of this process again. Without them, it never restarts.
+/// Enables `restart`, and sets the arguments that start this process's member again.
 pub fn allow_restart(arguments: Vec<OsString>) {
     static BARRIER: Barrier = Barrier::new(2);
     let stand_by = || {
@@ -49,12 +49,13 @@ pub(super) fn restart_after_panic() {
     }
 }
 
-/// Tells whether [`restart`] knows how to start the member again.
+/// Returns whether [`restart`] has the arguments to start the member again.
 pub(crate) fn can_restart() -> bool {
     ARGUMENTS.get().is_some()
 }
 
-/// Keeps damage that the stop finds from undoing a signal.
+/// Disables restarts after a stop signal, so that damage found during the stop does not restart the
+/// process.
 pub(super) fn forbid_restart() {
     IS_STOPPING.store(true, Ordering::SeqCst);
 }

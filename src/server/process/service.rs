@@ -5,21 +5,22 @@ use std::path::{Path, PathBuf, absolute};
 use crate::config::{ConfigSource, Inputs, Purpose, load};
 use crate::errors::quoted;
 
-/// A file that exists while systemd runs the machine, and those that make the agent a service.
+/// A directory that exists while systemd runs the machine.
 const SYSTEMD: &str = "/run/systemd/system";
+/// The paths of the unit file that makes the agent a systemd service.
 const UNITS: [&str; 3] = [
     "/etc/systemd/system/kat-agent.service",
     "/usr/lib/systemd/system/kat-agent.service",
     "/lib/systemd/system/kat-agent.service",
 ];
-/// The configuration that the unit finds, and its data directory if that names none.
+/// The configuration file of the systemd unit. `DATA_DIR` applies if the file names no directory.
 const CONFIG: &str = "/etc/kat/cluster.kat";
 const DATA_DIR: &str = "/var/lib/kat-agent/etcd";
 
-/// How an operator starts a node of another machine, which may be a service or not.
+/// The advice on how to start a node on another machine, which may or may not be a systemd service.
 pub const START: &str = "systemctl start kat-agent, or kat-agent run";
 
-/// Tells whether a data directory is that of the service, which may not have started yet.
+/// Returns whether a data directory belongs to the systemd service, which may not have started yet.
 pub fn is_of_service(data_dir: &Path) -> bool {
     let is_installed =
         Path::new(SYSTEMD).exists() && UNITS.iter().any(|unit| Path::new(unit).exists());
@@ -33,8 +34,8 @@ fn service_data_dir() -> PathBuf {
     configured.unwrap_or_else(|| DATA_DIR.into())
 }
 
-/// The command that starts the stopped node of a data directory. `is_found` tells whether
-/// `kat-agent run` finds the directory by itself.
+/// Returns the command that starts the stopped node of a data directory. `is_found` says whether
+/// `kat-agent run` finds the directory without `--data-dir`.
 pub fn start_command(data_dir: &Path, is_found: bool) -> String {
     if is_of_service(data_dir) {
         return "systemctl restart kat-agent".to_owned();

@@ -1,6 +1,6 @@
 //! Signals that stop the process, and signals that it ignores.
 //!
-//! The first SIGTERM or SIGINT stops the process in order. SIGHUP reloads the
+//! The first SIGTERM or SIGINT stops the process gracefully. SIGHUP reloads the
 //! configuration of a node (`node/runtime/reload.rs`), and SIGUSR1 logs its status
 //! (`node/status/signal.rs`).
 //!
@@ -25,14 +25,14 @@ use kat_core::tasks::boxed;
 
 /// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(9);
-/// How long it may take in all, if it waits for other nodes.
+/// The total time that an orderly stop may take if it waits for other nodes.
 const STOP_MAX: Duration = Duration::from_secs(120);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 static AWAITED_ANSWERS: AtomicUsize = AtomicUsize::new(0);
 
-/// A request to another node that a stop must not cut off. The time of an orderly stop begins
-/// again when this is dropped.
+/// A guard for a request to another node that a stop must not cut off. The timeout of an orderly
+/// stop begins again when the guard is dropped.
 pub struct AwaitedAnswer(());
 
 impl AwaitedAnswer {
@@ -48,7 +48,7 @@ impl Drop for AwaitedAnswer {
     }
 }
 
-/// Whether the process was asked to stop, and by which signal.
+/// The process's stop request: a token that SIGTERM or SIGINT cancels, and the first signal.
 #[derive(Clone, Debug)]
 pub struct Stop {
     /// Cancelled by the first signal.
@@ -59,17 +59,17 @@ pub struct Stop {
 /// What a second SIGTERM or SIGINT does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecondSignal {
-    /// The process exits at once, with 128 and the number of the signal.
+    /// The process exits at once, with 128 plus the signal's number.
     Exits,
-    /// Nothing: the process is stopping already.
+    /// The signal is ignored, because the process is already stopping.
     IsIgnored,
 }
 
 impl Stop {
     /// Handles SIGTERM and SIGINT from now on.
     ///
-    /// A node also ignores SIGHUP, because its terminal may be closed. The drop-in for
-    /// etcd ends by it, as etcd does.
+    /// A node also ignores SIGHUP, because its terminal may be closed. SIGHUP terminates the
+    /// drop-in, as it does etcd.
     pub fn listen(second: SecondSignal) -> Result<Stop, Report> {
         let failed = |why: io::Error| {
             Kind::IO.report("cannot install signal handlers", "start again").because(why)
@@ -79,7 +79,8 @@ impl Stop {
         let mut interrupt = catch(SignalKind::interrupt())?;
         super::take_over_signals();
         let hangup = Some(SignalKind::hangup()).filter(|_| second == SecondSignal::Exits);
-        // Once a handler was installed, the default action never returns.
+        // After a handler is installed, the default action stays off even if the handler is
+        // dropped.
         let ignored = [
             SignalKind::user_defined1(),
             SignalKind::user_defined2(),
@@ -137,7 +138,7 @@ fn limit_stop(second: SecondSignal) -> io::Result<()> {
         let hint = "check the disk and the kernel log; nothing that was acknowledged is lost";
         tracing::error!(event = "shutdown_stuck", hint, "the shutdown is stuck: exiting now");
         log::flush();
-        // The drop-in for etcd ends by the signal, which the first process of a container cannot.
+        // The drop-in terminates by the signal, which process 1 of a container cannot do.
         if second == SecondSignal::IsIgnored && std::process::id() != 1 {
             emulate_default_handler(signal).ok();
         }
