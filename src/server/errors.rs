@@ -1,4 +1,4 @@
-//! [`Failure`]: the reason for which a command ends, and the reports for errors of lower layers.
+//! [`Failure`]: the error with which a command exits, and the reports for errors of lower layers.
 
 use std::io;
 use std::path::Path;
@@ -10,13 +10,13 @@ use kat_core::engine::pinned::Changed;
 pub use kat_proto::report::{Kind, Report, damaged, newer, quoted};
 use kat_state::{Denial, Error, Fault, Obstacle};
 
-/// Why a command ends.
+/// The error with which a command or an embedded member fails.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub enum Failure {
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     Config(Box<Invalid>),
-    /// Any other reason.
+    /// Any error other than an invalid configuration.
     Other(Box<Report>),
 }
 
@@ -43,7 +43,7 @@ impl Failure {
         format!("{}: {}", text("what"), text("why"))
     }
 
-    /// Returns what `-o json` prints.
+    /// Returns the error as `-o json` prints it.
     pub fn to_json(&self) -> Value {
         match self {
             Failure::Config(invalid) => invalid.to_json(),
@@ -64,7 +64,7 @@ impl From<Report> for Failure {
     }
 }
 
-/// Reports an error of the file system.
+/// Converts a file system error to a report. `doing` completes the message "cannot ... PATH".
 pub fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
     if let Some(changed) = why.get_ref().and_then(|why| why.downcast_ref::<Changed>()) {
         return changed.into();
@@ -83,7 +83,7 @@ pub fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
     kind.report(what, fix).because(why)
 }
 
-/// Reports a request that the store has refused or not answered.
+/// Converts the error of a store request to a report. `doing` completes the message "cannot ...".
 pub fn store(doing: &str, error: &Error) -> Report {
     let kind = match error {
         Error::Unavailable { why: Obstacle::Unreachable, .. } => Kind::UNREACHABLE,

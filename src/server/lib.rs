@@ -1,4 +1,4 @@
-//! A member as a program runs it: its data directory, its lifecycle and its tasks.
+//! Runs a cluster member: its data directory, its lifecycle and its background tasks.
 //!
 //! ```text
 //!   embed ─ dropin ─ migration ─ member ─ process ─ log ─ errors ─ config
@@ -6,14 +6,14 @@
 //!
 //! - [`embed`] starts a member inside another Rust program.
 //! - [`dropin`] implements `kat-agent etcd`, which replaces an etcd server.
-//! - [`migration`] takes over the data directory of stock etcd, and gives it back.
-//! - [`member`] runs one member, for these two and for a node: what is here, every member has.
+//! - [`migration`] takes over the data directory of stock etcd, and converts it back.
+//! - [`member`] has what all members share: embedded members, drop-in members and nodes.
 //! - [`process`] handles signals, resource limits and panics; [`log`] writes log lines.
 //! - [`errors`] defines the errors that the operator sees, and their exit codes.
 //! - [`config`] parses `cluster.kat` and its overrides.
 //!
 //! Imports go to the right only; `tests/tidy/modules.rs` checks this. This crate is a part of
-//! `kat`, and promises nothing by itself.
+//! `kat`, and has no stable interface of its own.
 
 #![cfg_attr(not(feature = "program"), allow(unused, reason = "only journald uses some items"))]
 
