@@ -1,15 +1,15 @@
-//! [`join`]: appends that follow one another become one message.
+//! [`join`]: merges consecutive append messages to the same member into one message.
 //!
-//! raft answers each proposal with an append to every member, and so each acknowledgement
-//! that commits something. Every append costs a write and an acknowledgement elsewhere. What
-//! one turn leaves for a member needs one, since a later acknowledgement holds for all before.
-//! raft can do this itself, but 0.7 does not look whether an append begins where the last one
-//! ended.
+//! raft sends an append to every member after each proposal, and after each acknowledgement that
+//! advances the commit index. Every append costs the follower a write and an acknowledgement. One
+//! append per member and turn is enough, because an acknowledgement also covers all earlier
+//! entries. raft can merge appends itself, but 0.7 does not check that an append begins where the
+//! previous one ended.
 
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Joins the appends to each member as far as they follow one another and are small, and
-/// keeps the order of all messages otherwise.
+/// Merges consecutive appends to the same member, up to `bytes_max` bytes of entries per message.
+/// All other messages keep their order.
 pub(super) fn join(messages: Vec<Message>, bytes_max: u64) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for message in messages {
@@ -29,7 +29,7 @@ fn is_append(message: &Message) -> bool {
     message.r#type() == MessageType::MsgAppend
 }
 
-/// Whether a message is an append that begins where an earlier one ends.
+/// Whether `message` is an append that begins where the append `last` ends.
 fn follows(last: &Message, message: &Message) -> bool {
     let end = last.entries.last().map_or((last.log_term, last.index), |end| (end.term, end.index));
     is_append(message)
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
     use kat_proto::kat::peer::Entry;
 
-    /// An append of entries of one byte behind an index, all of term 2.
+    /// Returns an append of one-byte entries after `index`, all of term 2.
     fn append(to: u64, index: u64, entries: u64, commit: u64) -> Message {
         let entry = |index| Entry { term: 2, index, data: vec![0].into(), ..Entry::default() };
         Message {

@@ -1,12 +1,11 @@
-//! [`Change`]: one change of the members, as an entry of the log holds it.
+//! [`Change`]: one membership change, and its encoding in a log entry.
 //!
-//! What raft must know of it is in the entry's data, in raft's own form; the
-//! command that the store carries out is beside it, in the entry's context. Bytes
-//! from a disk or a peer are read by prost and written anew, so that raft's
-//! parser sees none but ours.
+//! The entry's data holds the change in raft's own format. The entry's context holds the command
+//! that the store applies. Bytes from a disk or a peer are decoded with prost and encoded again, so
+//! that raft's parser sees only bytes that kat has encoded.
 //!
-//! A change of stock etcd has the type `ConfChange` on disk and between members. In memory it has
-//! the form above, with `CONF_CHANGE_TAG` and its original bytes as the context.
+//! A change from stock etcd has the type `ConfChange` on disk and between members. In memory it has
+//! the layout above, and the context is `CONF_CHANGE_TAG` followed by the original bytes.
 
 use prost::Message;
 use raft::eraftpb;
@@ -17,21 +16,21 @@ use kat_proto::kat::etcd_log::ConfChange;
 use kat_proto::kat::etcd_log::conf_change::Kind;
 use kat_proto::kat::peer::{self, EntryType};
 
-/// What becomes of one member.
+/// A membership change that concerns one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It gets a vote, whether it was a learner or is new.
+    /// Adds the member as a voter, or promotes it if it is a learner.
     Vote(MemberId),
-    /// It is a new learner.
+    /// Adds the member as a learner.
     Listen(MemberId),
-    /// It is removed.
+    /// Removes the member.
     Leave(MemberId),
-    /// It gets other peer URLs. Only etcd's entries make this a change of members: no vote
-    /// changes, but other changes wait for it.
+    /// Changes the member's peer URLs. Only etcd's entry format treats this as a membership change:
+    /// the voters stay the same, but other membership changes wait for it.
     Update(MemberId),
 }
 
-/// raft's `ConfChangeV2`, without what is never used here.
+/// raft's `ConfChangeV2`, without the fields that kat never uses.
 #[derive(Message)]
 struct Changes {
     #[prost(int32, tag = "1")]
@@ -50,15 +49,17 @@ struct Single {
 }
 
 impl Change {
-    /// The data of an entry.
+    /// Encodes the change as the data of a `ConfChangeV2` entry.
     pub(super) fn encode(self) -> Vec<u8> {
         let (kind, member) = self.parts();
         let change = Single { kind: kind as i32, member: member.0 };
         Changes { transition: 0, changes: vec![change] }.encode_to_vec()
     }
 
+    /// Decodes the data of a `ConfChangeV2` entry.
+    ///
     /// # Errors
-    /// What no member of this version proposes.
+    /// The data is malformed, or is a change that no member of this version proposes.
     pub(super) fn decode(data: &[u8]) -> Result<Change, String> {
         let Changes { transition, changes } =
             Changes::decode(data).map_err(|why| format!("a change of members: {why}"))?;
@@ -70,7 +71,7 @@ impl Change {
         }
     }
 
-    /// Reads a change of stock etcd, and returns it with the context of its entry in memory.
+    /// Decodes stock etcd's `ConfChange`. Returns the change and its entry's in-memory context.
     pub(super) fn from_etcd(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
         let bad = |why: &dyn std::fmt::Display| format!("a change of members: {why}");
         let ConfChange { kind, member, .. } = ConfChange::decode(data).map_err(|why| bad(&why))?;
@@ -83,8 +84,8 @@ impl Change {
         Ok((change(MemberId(member)), [&[CONF_CHANGE_TAG], data].concat()))
     }
 
-    /// The changes in a proposal that a follower has passed on, each with what the store
-    /// carries out. A malformed one is dropped.
+    /// Returns the membership changes in a proposal that a follower has forwarded, each with its
+    /// command for the store. Malformed changes are dropped.
     pub fn forwarded(message: &peer::Message) -> Vec<(Change, Vec<u8>)> {
         if message.r#type() != peer::MessageType::MsgPropose {
             return Vec::new();

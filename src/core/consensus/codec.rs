@@ -1,9 +1,9 @@
 //! Converts raft's messages and entries to and from the types of
 //! `proto/kat/peer.proto`.
 //!
-//! raft's own protobuf types are built and read as structs and never parsed
-//! from bytes: their parser recurses without a bound (RUSTSEC-2024-0437). What
-//! comes from a disk or a peer is parsed by prost, which has one.
+//! raft's own protobuf types are built and read as structs and never parsed from bytes: their
+//! parser has no recursion limit (RUSTSEC-2024-0437). Bytes from a disk or a peer are parsed by
+//! prost, which has such a limit.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,7 +13,7 @@ use super::change::Change;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::{CONF_CHANGE_TAG, peer};
 
-/// Appends the row of an entry to `out`.
+/// Encodes an entry as the log engine stores it, and appends the bytes to `out`.
 pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
     entry_from_raft(entry).encode(out).expect("a vector grows");
 }
@@ -40,7 +40,7 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
 
 pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String> {
     use eraftpb::EntryType::{EntryConfChangeV2, EntryNormal};
-    // raft parses the data of a change: it gets nothing but what this version writes.
+    // raft parses the data of a membership change, so it gets only bytes that kat has encoded.
     let (kind, data, context) = match peer::EntryType::try_from(entry.r#type) {
         _ if entry.context.first() == Some(&CONF_CHANGE_TAG) => {
             return Err("an entry with a bad context".to_owned());
@@ -78,7 +78,7 @@ pub(super) fn hard_state_to_raft(state: &peer::HardState) -> eraftpb::HardState 
     }
 }
 
-/// Each kind of message by both of its names.
+/// Each message type of the `raft` crate, with its equivalent in `peer.proto`.
 const KINDS: &[(eraftpb::MessageType, peer::MessageType)] = {
     use eraftpb::MessageType as Raft;
     use peer::MessageType as Ours;
@@ -128,7 +128,7 @@ pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
     }
 }
 
-/// The message with which a member proposes entries.
+/// Returns the `MsgPropose` with which the member `from` proposes entries.
 pub(super) fn proposal(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Message {
     let entry = |data: Vec<u8>| {
         assert!(!data.is_empty(), "an empty entry is raft's own");
@@ -138,7 +138,7 @@ pub(super) fn proposal(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Messag
     eraftpb::Message { msg_type, from: from.0, entries: entries.collect(), ..Default::default() }
 }
 
-/// The place of a snapshot; the store is sent apart from raft.
+/// Converts the metadata of a snapshot: index, term and members. The data is sent outside raft.
 fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
     let metadata = snapshot.get_metadata();
     let members = metadata.get_conf_state();
@@ -152,7 +152,7 @@ fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
     peer::Snapshot { data: Bytes::new(), metadata: Some(metadata) }
 }
 
-/// The place of a snapshot that this member has received.
+/// Converts the metadata of a snapshot that this member has received.
 pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
     let metadata = snapshot.metadata.unwrap_or_default();
     let members = metadata.conf_state.unwrap_or_default();
@@ -164,11 +164,12 @@ pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
     snapshot
 }
 
-/// Without a snapshot, which is received apart from other messages.
+/// Validates a peer's message, and converts it for raft. A snapshot in the message is left out,
+/// because snapshots are received separately.
 ///
 /// # Errors
-/// What a member of this version never sends: an unknown kind, or a message that
-/// only a member may give itself.
+/// A member of this version never sends such a message: it is malformed, or its type is unknown or
+/// local to a member.
 pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message, String> {
     let ours =
         peer::MessageType::try_from(message.r#type).map_err(|unknown| unknown.to_string())?;
@@ -177,13 +178,13 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
     if raft::raw_node::is_local_msg(*kind) {
         return Err(format!("{ours:?} does not come from a peer"));
     }
-    // raft panics if one of these has no entry, or a term when it is passed on.
+    // raft panics if such a request has no entry, or if it has a term when raft forwards it.
     let is_request =
         matches!(ours, peer::MessageType::MsgPropose | peer::MessageType::MsgReadIndex);
     if is_request && message.entries.is_empty() {
         return Err(format!("{ours:?} without an entry"));
     }
-    // raft sets the term of what a follower passes on to its leader.
+    // raft itself sets the term of the messages that a follower forwards to its leader.
     let has_term = !is_request && ours != peer::MessageType::MsgTransferLeader;
     if has_term && message.term == 0 {
         return Err(format!("{ours:?} without a term"));
@@ -212,10 +213,10 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
     })
 }
 
-/// raft panics on entries that do not follow one another.
+/// Checks that the entries of an append are consecutive and have valid terms, or raft would panic.
 fn check_append(message: &peer::Message) -> Result<(), String> {
     let (mut index, mut term) = (message.index, message.log_term);
-    // No entry has this term, but raft takes it for that of any index behind its log.
+    // No entry has term 0, but raft uses it as the term of any index after the end of its log.
     if term == 0 && index > 0 {
         return Err(format!("an append after entry {index} without a term"));
     }

@@ -10,25 +10,25 @@ use kat_proto::kat::CONF_CHANGE_TAG;
 /// A committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Its place in the log.
+    /// The entry's index in the raft log.
     pub index: LogIndex,
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: Term,
-    /// What was proposed; empty for the entry with which a leader begins.
+    /// The proposed commands; empty for the no-op entry with which a leader begins its term.
     pub data: Bytes,
-    /// The change of members that it holds, if the store carries it out.
+    /// The entry's membership change, if any. It takes effect only if the store accepts it.
     pub change: Option<Change>,
 }
 
 impl Committed {
-    /// The entry, as raft hands it out.
+    /// Converts a committed entry of the `raft` crate.
     ///
     /// # Panics
-    /// On what this version never proposes.
+    /// The entry has a type or a membership change that this version never proposes.
     pub(super) fn from_raft(entry: Entry) -> Committed {
         let (index, term) = (LogIndex(entry.index), Term(entry.term));
         match entry.entry_type {
-            // The store would take it for a change of members, of which raft knows nothing.
+            // The store would mistake this data for a membership change that raft has not made.
             EntryType::EntryNormal if entry.data.first() == Some(&CONF_CHANGE_TAG) => {
                 Committed { index, term, data: Bytes::from_static(&[0]), change: None }
             }

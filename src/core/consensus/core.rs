@@ -1,14 +1,13 @@
 //! [`Core`]: the raft state machine of one member, driven by its caller.
 //!
-//! It does not wait, send, write or look at a clock. The caller feeds it ticks,
-//! messages, proposals and what the disk has done, and takes one [`Turn`] after
-//! each batch of them: what may leave now, what to write, what is committed.
-//! Persist-before-send is visible in the types: messages that depend on a write
-//! travel inside that [`LogWrite`] and come back with [`Persisted`].
+//! `Core` does not wait, send, write or read a clock. The caller feeds it ticks, messages,
+//! proposals and completed writes, and takes one [`Turn`] after each batch of inputs: the messages
+//! to send now, the writes for the log, and the committed entries. Persist-before-send is visible
+//! in the types: messages that depend on a write travel inside that [`LogWrite`] and come back with
+//! [`Persisted`].
 //!
-//! raft runs in its asynchronous form (raft thesis §10.2.1): entries are
-//! readable through [`Log`] before they are on disk, and a leader sends them
-//! before its own sync.
+//! raft runs with asynchronous writes (raft thesis §10.2.1): entries are readable through [`Log`]
+//! before they are on disk, and a leader sends them before its own fsync.
 
 use std::collections::VecDeque;
 
@@ -38,59 +37,57 @@ use super::{codec, fetched_store, follower_reads};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// One member's raft.
+/// The raft state machine of one member.
 ///
-/// - Two rounds of reads never have the same name, whichever member asked and
-///   however often it was restarted: a raft leader counts the acknowledgements of
-///   a name, and one that comes late must not vouch for another round.
+/// - Every ReadIndex request has a unique context, across members and restarts. A leader counts
+///   acknowledgements by context, and a late one must not confirm another request.
 pub struct Core {
     node: RawNode<Log>,
-    /// The member and its boot, in the name of each of its rounds.
+    /// The member id and boot number, which begin the context of each ReadIndex request.
     asker: (u64, u64),
     stock_reads: StockReads,
     member: MemberId,
-    /// Up to where the store was durable, each time that it said so.
+    /// The indexes that the store has reported as flushed, at which the log may be truncated.
     durable: Durable,
-    /// Which members still need the log of this leader.
+    /// The followers that still respond to this leader, and so still need its log.
     followers: Followers,
     stalls: Stalls,
     fork: Fork,
     cut: Option<(u64, u64)>,
-    /// The generation of the state engine that holds the snapshot which raft has taken,
-    /// until it is handed to the writer.
+    /// The generation of the state engine that holds the snapshot which raft has accepted. It is
+    /// cleared when the write that records the snapshot is handed to the writer.
     restoring: Option<u64>,
-    /// Whether a snapshot was taken that is not on the log's disk yet.
+    /// Whether raft has accepted a snapshot that the log on disk does not record yet.
     is_restoring: bool,
-    /// The last entry in the last snapshot that was taken.
+    /// The last index in the most recent snapshot that raft has accepted.
     restored: LogIndex,
-    /// A commit index that is not on disk yet: it is written with the next
-    /// entries.
+    /// A hard state whose commit index is not on disk yet. It is written with the next entries.
     unwritten: Option<HardState>,
     durable_commit: DurableCommit,
-    /// The last ready that was handed to the writer, and the last it reported.
+    /// The numbers of the last `Ready` that was handed to the writer, and of the last one written.
     handed: u64,
     reported: u64,
-    /// The newest term that was handed to the writer, and with which ready.
+    /// The newest term that was handed to the writer, and the number of the `Ready` that had it.
     term_written: (u64, u64),
-    /// The ready with which the last committed change of members was handed to the writer.
+    /// The number of the `Ready` whose write records the last membership change as committed.
     change_written: u64,
-    /// Committed entries, until the disk knows which changes of members are committed: one that
-    /// forgets a removal in a crash waits for the vote of a member that has ended.
+    /// Committed entries, held back until the commit of any membership change is on disk. A member
+    /// that forgot a removal in a crash would wait for the vote of a member that has exited.
     committed: Vec<Committed>,
-    /// Committed changes of members that the store has not applied yet.
+    /// Committed membership changes that the store has not applied yet.
     changing: VecDeque<(LogIndex, Change)>,
     /// Whether this member is the only voter.
     is_sole_voter: bool,
     /// Whether the cluster has no other member, not even a learner.
     is_only_member: bool,
-    /// The end of this member's leadership by its removal.
+    /// Set once this member has stepped down as leader because it was removed.
     departure: Option<Departure>,
-    /// Its messages.
+    /// Messages for the next turn that kat has created itself, outside raft.
     messages: Vec<peer::Message>,
 }
 
 impl Core {
-    /// Starts raft on what the log and the store hold.
+    /// Starts raft on a log, with the applied index of the store from `options`.
     pub fn new(log: Log, options: &Options) -> Core {
         let Identity { member, .. } = log.identity();
         let asker = (member.0, log.boot());
@@ -126,7 +123,7 @@ impl Core {
         core
     }
 
-    /// The members are others than before.
+    /// Updates the cached voters and learners after the membership has changed.
     fn on_members(&mut self) {
         let members = self.node.raft.prs().conf();
         let voters: Vec<_> = members.voters().ids().iter().map(MemberId).collect();
@@ -146,8 +143,7 @@ impl Core {
         self.is_only_member
     }
 
-    /// Campaigns now instead of after a timeout: right for a sole voter, which
-    /// needs no other vote.
+    /// Starts an election at once instead of after a timeout, as a sole voter should.
     pub fn campaign(&mut self) {
         self.node.campaign().expect("campaigning is a local message");
     }
@@ -157,12 +153,12 @@ impl Core {
         advance(&mut self.node.raft);
     }
 
-    /// Reports whether the work of this member advances. The next tick acts on it.
+    /// Reports whether this member is making progress or has stalled. The next tick acts on it.
     pub(crate) fn set_condition(&mut self, condition: Condition) {
         self.stalls.condition = condition;
     }
 
-    /// One tick of the member's clock.
+    /// Advances raft's election and heartbeat timers by one tick.
     pub fn tick(&mut self) {
         self.durable_commit.tick();
         if self.is_restoring {
@@ -172,7 +168,7 @@ impl Core {
         let raft = &self.node.raft;
         let is_written = raft.raft_log.persisted == raft.raft_log.last_index();
         if self.is_sole_voter && raft.state != StateRole::Leader && !is_written {
-            // It would lead at once, and raft expects the whole log on disk then.
+            // A sole voter would become leader at once, and raft then expects the log on disk.
             return;
         }
         self.followers.before_tick(raft);
@@ -184,8 +180,8 @@ impl Core {
         }
     }
 
-    /// Takes a message from another member; one that raft refuses is dropped, as
-    /// the network might have done. A snapshot comes with [`Core::restore`].
+    /// Processes a message from another member. A message that raft refuses is dropped, as the
+    /// network might have done. Snapshots go to [`Core::restore`] instead.
     ///
     /// # Panics
     /// The message proves that this member has lost committed entries (`forks.rs`).
@@ -227,21 +223,20 @@ impl Core {
         }
     }
 
-    /// Tells whether the leader lacks entries that this member has committed.
+    /// Whether the leader lacks entries that this member has committed.
     pub(crate) fn is_forked(&self) -> bool {
         self.fork.is_found
     }
 
-    /// Whether a sole voter has a message of a member that the cluster does not have. After
-    /// `--force-new-cluster`, members of the old cluster may still run.
+    /// Whether this member is the sole voter and `from` is not a member. After
+    /// `--force-new-cluster`, members of the old cluster may still run and send messages.
     fn is_gone(&self, from: u64) -> bool {
         self.is_sole_voter && self.node.raft.prs().get(from).is_none()
     }
 
-    /// Takes the snapshot of a raft leader, which a generation of the state engine holds
-    /// durably. `message` says what place in the log it is as of, and who is a member
-    /// then. Returns whether the store must change to it, once the log has
-    /// ([`Persisted::is_restored`]); otherwise it is not needed.
+    /// Offers raft the leader's snapshot, which is durable in `generation` of the state engine.
+    /// `message` has the snapshot's index, term and members. Returns true if raft accepts it: the
+    /// store must then switch to it once the log records it ([`Persisted::is_restored`]).
     #[must_use]
     pub fn restore(&mut self, mut message: peer::Message, generation: u64) -> bool {
         let snapshot = codec::snapshot_to_raft(message.snapshot.take().unwrap_or_default());
@@ -263,10 +258,10 @@ impl Core {
         }
         self.restoring = Some(generation);
         (self.is_restoring, self.fork) = (true, Fork::default());
-        // It was for the log that ends now.
+        // A pending truncation refers to the log that the snapshot replaces.
         self.cut = None;
         self.restored = index;
-        // The store carries out none of them any more.
+        // The store will not apply the membership changes that the snapshot covers.
         self.changing.retain(|(at, _)| *at > index);
         self.durable.clear(self.node.store().appended_bytes());
         self.committed.clear();
@@ -274,48 +269,48 @@ impl Core {
         true
     }
 
-    /// A snapshot that this member sent has arrived, or has not.
+    /// Reports whether a snapshot that this member sent has arrived at the member `to`.
     pub fn on_snapshot_sent(&mut self, to: MemberId, has_arrived: bool) {
         let status = if has_arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(to.0, status);
     }
 
-    /// Entries were read that a turn asked for.
+    /// Hands raft the old entries that were read from disk for a `Fetch` of an earlier turn.
     pub fn on_fetched(&mut self, fetched: Fetched) {
         let context = self.node.mut_store().on_fetched(fetched);
         self.node.on_entries_fetched(context);
     }
 
-    /// Proposes an entry; false if raft dropped it (no leader, too much
-    /// uncommitted, a transfer under way).
+    /// Proposes an entry. Returns false if raft dropped it: there is no leader, too many bytes are
+    /// uncommitted, or a leadership transfer is in progress.
     #[must_use]
     pub fn propose(&mut self, data: Vec<u8>) -> bool {
         self.propose_all(vec![data])
     }
 
-    /// Proposes entries in one message; raft takes all of them or none.
+    /// Proposes entries in one message. Returns whether raft accepted them: all or none.
     #[must_use]
     pub(crate) fn propose_all(&mut self, entries: Vec<Vec<u8>>) -> bool {
         !entries.is_empty() && self.node.raft.step(codec::proposal(self.member, entries)).is_ok()
     }
 
-    /// Whether a change of members can be proposed: a leader is known, and none
-    /// is on its way that the leader is known to have.
+    /// Whether a membership change can be proposed: a leader is known and, if this member is the
+    /// leader, no other change is pending.
     pub fn may_change(&self) -> bool {
         let raft = &self.node.raft;
         let is_busy = raft.state == StateRole::Leader && raft.has_pending_conf();
         raft.leader_id != 0 && !is_busy
     }
 
-    /// Proposes a change of members, with the entry that the store carries out;
-    /// false if raft dropped it.
+    /// Proposes a membership change. `data` is the command that the store applies for it. Returns
+    /// false if raft dropped the proposal.
     #[must_use]
     pub fn propose_change(&mut self, change: Change, data: Vec<u8>) -> bool {
         self.node.propose_conf_change(data, change.to_raft()).is_ok()
     }
 
-    /// Proposes a change that was checked at a log index. A follower sends that index to the leader
-    /// in the field `index`, which raft ignores in a proposal.
+    /// Proposes a membership change whose precondition was checked at log index `at`. A follower
+    /// sends `at` to the leader in the field `index`, which raft ignores in a proposal.
     pub(crate) fn propose_checked(&mut self, change: Change, data: Vec<u8>, at: LogIndex) -> bool {
         let is_taken = self.propose_change(change, data);
         let is_forwarded = is_taken && !self.role().is_leader;
@@ -325,10 +320,10 @@ impl Core {
         is_taken
     }
 
-    /// The store has carried out the change of members at `index`, or refused it.
+    /// Reports that the store has applied (`is_done`) or rejected the membership change at `index`.
     pub fn on_changed(&mut self, index: LogIndex, is_done: bool) {
         if index <= self.restored {
-            // A snapshot has told the members as of a later entry.
+            // A snapshot has already set the membership as of this entry or a later one.
             return;
         }
         let (at, change) = self.changing.pop_front().expect("a change was committed");
@@ -342,8 +337,7 @@ impl Core {
         self.on_applied(index);
     }
 
-    /// Ends the leadership of a member that was removed: raft would go on with it, and
-    /// panic with the next entry.
+    /// Steps down if this leader was removed. raft would keep it as leader, and then panic.
     fn maybe_step_down(&mut self) {
         let (role, left) = (self.role(), self.matched());
         if let Some(left) = left.filter(|left| left.iter().all(|(id, _)| *id != self.member)) {
@@ -352,61 +346,61 @@ impl Core {
         }
     }
 
-    /// The voter that can lead next without a delay; `None` where this member does not lead.
+    /// Returns the best voter to transfer leadership to; `None` unless this member is the leader.
     pub fn successor(&self) -> Option<MemberId> {
         successor(&self.node.raft, &self.followers)
     }
 
-    /// Whether leadership is being handed over: raft drops proposals meanwhile.
+    /// Whether a leadership transfer is in progress. raft drops proposals meanwhile.
     pub fn is_transferring(&self) -> bool {
         self.node.raft.lead_transferee.is_some()
     }
 
-    /// What a leader knows the members to have of its log; `None` elsewhere.
+    /// Returns the match index of each member; `None` unless this member is the leader.
     pub fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
         let raft = &self.node.raft;
         let each = || raft.prs().iter().map(|(id, pr)| (MemberId(*id), LogIndex(pr.matched)));
         (raft.state == StateRole::Leader).then(|| each().collect())
     }
 
-    /// The last entry of the log, which may not be committed, and its term.
+    /// Returns the index and term of the last log entry, which may not be committed.
     pub fn last(&self) -> (LogIndex, Term) {
         let log = &self.node.raft.raft_log;
         (LogIndex(log.last_index()), Term(log.last_term()))
     }
 
-    /// Returns the data of the entries after an applied one, unless the log is cut after it.
+    /// Returns the data of the entries after `applied`; `None` if some have been truncated.
     pub(crate) fn entries_after(&self, applied: LogIndex) -> Option<Vec<Bytes>> {
         let log = &self.node.raft.raft_log;
         let entries = log.entries(applied.0 + 1, None, GetEntriesContext::empty(false)).ok()?;
         Some(entries.into_iter().map(|entry| entry.data).collect())
     }
 
-    /// A message to another member was lost, and more would be.
+    /// Reports that a message to `member` was lost, and that further messages would be too.
     pub fn on_unreachable(&mut self, member: MemberId) {
         self.followers.on_unreachable(&self.node.raft, member.0);
         self.node.report_unreachable(member.0);
     }
 
-    /// The process of a member has ended; returns whether it led.
+    /// Reports that the process of `member` has exited. Returns whether it was the leader.
     pub fn on_gone(&mut self, member: MemberId) -> bool {
         hurry(&mut self.node.raft, member)
     }
 
-    /// Asks for a read index under the caller's number. raft may drop it without
-    /// a word (no leader, no commit in this term): the caller has a timer.
+    /// Requests a ReadIndex, which is answered under the caller's number `round`. raft may drop the
+    /// request silently (no leader, no commit in this term), so the caller retries on a timer.
     pub fn read_index(&mut self, round: u64) {
         let (member, boot) = self.asker;
         self.node.read_index([member, boot, round].map(u64::to_be_bytes).concat());
     }
 
-    /// Hands leadership to another voter.
+    /// Starts a leadership transfer to the voter `to`.
     pub fn transfer_leader(&mut self, to: MemberId) {
         self.node.transfer_leader(to.0);
     }
 
-    /// The store has applied up to `index`. raft hears of a change of members
-    /// with [`Core::on_changed`], and not before of the entries behind it.
+    /// Reports that the store has applied all entries up to `index`. raft's applied index stays
+    /// before a membership change until [`Core::on_changed`] has reported that change.
     pub fn on_applied(&mut self, index: LogIndex) {
         let before = self.changing.front().map(|(at, _)| LogIndex(at.0 - 1));
         let index = before.map_or(index, |before| before.min(index));
@@ -416,7 +410,7 @@ impl Core {
         }
     }
 
-    /// The log's disk has done what a turn asked for.
+    /// Reports that the writes of earlier turns have been written to the log on disk.
     pub fn on_persisted(&mut self, persisted: &Persisted) {
         if let Some((index, term)) = persisted.last {
             self.node.mut_store().on_persisted(index, term);
@@ -424,23 +418,23 @@ impl Core {
         self.reported = self.reported.max(persisted.number);
         self.node.on_persist_ready(persisted.number);
         if persisted.is_restored {
-            // raft looks at unapplied entries before it campaigns, and those that the
-            // snapshot holds are gone. The store takes its place before any later entry.
+            // raft reads unapplied entries before it campaigns, and those that the snapshot covers
+            // are gone. The store switches to the snapshot before it applies a later entry.
             self.is_restoring = false;
             self.node.advance_apply_to(self.restored.0);
         }
     }
 
-    /// The store holds everything up to and including `index` durably: entries that neither it
-    /// nor another member needs are cut off the log, whose disk has `free` bytes left.
+    /// Reports that the store has flushed all entries up to `index`, and truncates the entries that
+    /// no member needs any more. `free` is the free space of the log's disk, in bytes.
     pub fn on_durable(&mut self, index: LogIndex, free: u64) {
         if self.is_restoring {
-            // A store that a snapshot replaces. The log begins behind the snapshot, and must
-            // not be cut before it.
+            // The report is about the store that a snapshot replaces. The log now begins after the
+            // snapshot, and must not be truncated at an earlier index.
             return;
         }
         // Before it campaigns, raft reads the entries that it does not know to be applied. The
-        // report of the applier may come after this one.
+        // applier's own report of `index` may arrive after this call.
         self.on_applied(index);
         let index = index.0.min(self.node.raft.raft_log.applied());
         let (cut, bytes) = (self.node.store().cut(), self.node.store().appended_bytes());
@@ -448,7 +442,7 @@ impl Core {
             return;
         }
         self.durable.seed(index, cut, |earlier| self.node.store().term(earlier).ok());
-        // Asked for now, while the entry is in memory.
+        // Read the term now, while the entry is in memory.
         let term = self.node.store().term(index).expect("what is applied is in the log");
         self.durable.push((index, term), bytes);
         let raft = &self.node.raft;
@@ -456,29 +450,29 @@ impl Core {
         let sends_store = receives_store(raft);
         if let Some(place) = self.durable.take_cut(cut, needed, bytes, sends_store, free) {
             self.cut = Some(self.node.mut_store().cut_to(place));
-            // raft sends them the store as it is now, which ends the transfer before.
+            // Fail these snapshots: raft then sends a newer one, which ends the old transfer.
             let stranded = stranded(&self.node.raft, place.0);
             stranded.into_iter().for_each(|member| self.on_snapshot_sent(member, false));
         }
     }
 
-    /// Up to where this member has written the log durably.
+    /// Returns the last index that is durable in this member's log.
     pub fn written(&self) -> LogIndex {
         LogIndex(self.node.raft.raft_log.persisted)
     }
 
-    /// Whether the raft leader, this member or another, is known to have committed an entry
-    /// of its term. Before that it answers no reads.
+    /// Whether the leader, this member or another, is known to have committed an entry of its term.
+    /// Until then, the leader answers no ReadIndex requests.
     pub fn is_term_committed(&self) -> bool {
         self.node.raft.commit_to_current_term()
     }
 
-    /// The raft state of this member.
+    /// Returns this member's term, leader, commit index and last index.
     pub fn role(&self) -> Role {
         Role::of(&self.node.raft)
     }
 
-    /// Takes what there is to do.
+    /// Takes raft's output since the last call: messages, log writes, committed entries and reads.
     pub fn turn(&mut self) -> Turn {
         let mut turn = Turn { messages: std::mem::take(&mut self.messages), ..Turn::default() };
         while self.node.has_ready() {
@@ -531,20 +525,19 @@ impl Core {
             turn.writes.push(write);
             return;
         }
-        // A commit index alone is not worth a write: what it says can be learnt
-        // again. It goes with the next one.
+        // A commit index alone is not worth a write, because a restarted member can learn it again.
+        // It is stored with the next write.
         self.unwritten = write.hard_state;
         if self.handed == self.reported {
-            // raft remembers each ready until it is reported, and the writer
-            // would not hear of this one.
+            // raft keeps each `Ready` until it is reported, and the writer never sees this one.
             self.node.on_persist_ready(write.number);
         }
     }
 
-    /// Lets the messages of a leader leave, unless its term or a committed change of members is
-    /// not on disk yet. Then they leave after the write: a sole voter, which asks for no votes,
-    /// could otherwise lead in the same term again after a crash, with other entries than its
-    /// learners have; and a removed member could end before this one knows that it has to.
+    /// Releases a leader's messages, or holds them until `write` is done if the term or a committed
+    /// membership change is not on disk yet. Otherwise a sole voter, which needs no votes, could
+    /// lead the same term again after a crash, with other entries than its learners have; and a
+    /// removed member could exit before the removal is durable here.
     fn release(
         &mut self,
         messages: impl Iterator<Item = peer::Message>,
@@ -561,8 +554,8 @@ impl Core {
         if waits { write.messages.extend(messages) } else { turn.messages.extend(messages) }
     }
 
-    /// What a ready leaves for the disk. Messages of a follower that do not depend on it
-    /// leave at once.
+    /// Builds the log write for a `Ready`. A follower's messages that do not depend on the write go
+    /// into `turn`, to be sent at once.
     fn write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
         let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
             let metadata = ready.snapshot().get_metadata();

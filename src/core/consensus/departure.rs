@@ -1,15 +1,15 @@
 //! [`Departure`]: what a raft leader does after its own removal was committed.
 //!
-//! It leads no more, but the others may not know yet that the entry is committed. Each of
-//! them could wait for its vote for ever, if it is the last member of a majority that still
-//! runs. So it goes on to tell them, for as long as it runs and no other leader is known.
+//! The removed member has stepped down, but the other members may not know yet that its removal is
+//! committed. They could wait for its vote forever, if they need it for a majority. So the removed
+//! member keeps sending them the commit index, until it exits or another leader is known.
 
 use super::turn::Role;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// The members that do not know yet. Those that lack the entry learn of it from the next
-/// leader, and must not take this one for theirs.
+/// A removed leader, and the members that do not know yet that its removal is committed. Members
+/// that lack the entry get it from the next leader, and must not follow the removed one.
 #[derive(Debug)]
 pub(super) struct Departure {
     member: MemberId,
@@ -19,15 +19,16 @@ pub(super) struct Departure {
 }
 
 impl Departure {
-    /// A member that led as `role` says is removed; `left` are the others, and what they
-    /// have of its log.
+    /// Records that the leader `member`, in the state `role`, was removed. `left` has the remaining
+    /// members with their match indexes.
     pub(super) fn new(member: MemberId, role: Role, left: &[(MemberId, LogIndex)]) -> Departure {
         let able = left.iter().filter(|(_, matched)| *matched >= role.commit);
         let unaware = able.map(|(member, _)| *member).collect();
         Departure { member, term: role.term, commit: role.commit, unaware }
     }
 
-    /// What to tell them with a tick, unless there is another leader.
+    /// Returns the heartbeats that spread the commit index at a tick; none once there is a new term
+    /// or another leader.
     pub(super) fn messages(&self, role: Role) -> Vec<Message> {
         if role.term != self.term || role.leader.is_some() {
             return Vec::new();
@@ -43,7 +44,7 @@ impl Departure {
         self.unaware.iter().map(message).collect()
     }
 
-    /// Learns from an answer that a member knows.
+    /// Stops notifying a member whose heartbeat response shows that it has the commit index.
     pub(super) fn on_message(&mut self, message: &Message) {
         let knows = message.commit >= self.commit.0;
         if knows && message.r#type() == MessageType::MsgHeartbeatResponse {

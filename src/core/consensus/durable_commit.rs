@@ -1,12 +1,13 @@
 //! [`DurableCommit`]: decides when the commit index is worth a sync of its own.
 //!
-//! Raft does not need a durable commit index, so no client waits for one. It matters to a member
-//! that restarts without a quorum:
+//! Raft does not need a durable commit index, so no client waits for one. The commit index on disk
+//! matters to a member that restarts without a quorum:
 //!
-//! - It serves serializable reads and snapshots up to that index. An idle member therefore syncs
-//!   the index; a busy one does so with its next entries.
+//! - Such a member serves serializable reads and snapshots up to that index. An idle member
+//!   therefore syncs the index; a busy member syncs it with its next entries.
 //! - `--force-new-cluster` keeps every entry that may have been acknowledged. A leader of two
-//!   voters that steps down knows that the rest of its log was not, and records that.
+//!   voters that steps down knows that its uncommitted entries were never acknowledged, and records
+//!   that.
 
 use raft::{Raft, StateRole};
 
@@ -19,14 +20,14 @@ const IDLE_TICKS: u8 = 2;
 /// Tracks whether the commit index on disk is durable.
 #[derive(Default)]
 pub(super) struct DurableCommit {
-    /// Ticks since a commit index was written, unless a sync has followed.
+    /// Ticks since a commit index was written without a sync; `None` if a sync has followed.
     unsynced_ticks: Option<u8>,
     /// The term in which this member was the leader at the end of the last turn.
     led: Option<u64>,
 }
 
 impl DurableCommit {
-    /// Counts a tick.
+    /// Counts one tick towards the sync of an unsynced commit index.
     pub(super) fn tick(&mut self) {
         self.unsynced_ticks = self.unsynced_ticks.map(|ticks| ticks.saturating_add(1));
     }

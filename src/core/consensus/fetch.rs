@@ -1,8 +1,8 @@
-//! Entries that only the disk still has, for followers that are far behind.
+//! Reads old log entries from disk, for followers that lag far behind the leader.
 //!
-//! raft asks for them while it makes a message, and may not wait for a disk then. So the
-//! log notes what is wanted and says that it is not available yet; the caller of the core
-//! reads it on another thread, and raft asks again once it is in memory.
+//! raft requests these entries while it builds a message, and must not wait for the disk then. So
+//! the log records the request, and reports the entries as temporarily unavailable. The caller of
+//! `Core` reads them on another thread, and raft requests them again once they are in memory.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -13,13 +13,13 @@ use raft::eraftpb::Entry;
 use super::rows::{ENTRIES, decode_entry, size};
 use crate::engine::Engine;
 
-/// What one read brings into memory.
+/// The bytes of entries after which one read from disk stops.
 const FETCH_BYTES_MAX: usize = 4 << 20;
-/// Reads whose entries are kept, one or two for each follower that catches up. A further
-/// one takes the place of the oldest, which is read again if it is still wanted.
+/// How many completed reads stay in memory: one or two for each follower that is catching up. A
+/// further read evicts the oldest, which is repeated if raft still needs its entries.
 const RUNS_MAX: usize = 4;
 
-/// Entries to read from the disk.
+/// A request to read a range of log entries from disk.
 #[derive(Debug)]
 pub struct Fetch {
     context: GetEntriesContext,
@@ -27,14 +27,14 @@ pub struct Fetch {
     high: u64,
 }
 
-/// Entries that were read.
+/// The log entries that a `Fetch` has read from disk.
 #[derive(Debug)]
 pub struct Fetched {
     pub(super) context: GetEntriesContext,
     run: Run,
 }
 
-/// Entries without a gap.
+/// Consecutive log entries, starting at the index `first`.
 #[derive(Debug)]
 struct Run {
     first: u64,
@@ -42,8 +42,8 @@ struct Run {
 }
 
 impl Fetch {
-    /// Reads the first of them, as many as fit. None may be left: then the log was cut
-    /// meanwhile.
+    /// Reads the requested entries, up to `FETCH_BYTES_MAX`. The result is empty if the log was
+    /// truncated since the request.
     pub fn read(self, engine: &dyn Engine) -> Fetched {
         let Fetch { context, low, high } = self;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -60,18 +60,18 @@ impl Fetch {
     }
 }
 
-/// What is wanted from the disk, and what came from there.
+/// The pending requests for old log entries, and a cache of the entries that were read.
 #[derive(Default)]
 pub(super) struct Fetches {
     runs: VecDeque<Run>,
     wanted: Vec<Fetch>,
-    /// Where the reads begin that are under way.
+    /// The first index of each read that is in progress.
     reading: Vec<u64>,
 }
 
 impl Fetches {
-    /// The entries from `low` up to `high`, as many as `bytes_max` allows, at least one;
-    /// `None` if they must be read first.
+    /// Returns cached entries in `low..high`, up to `bytes_max` but at least one; `None` if they
+    /// must be read from disk first.
     pub(super) fn get(&self, low: u64, high: u64, bytes_max: u64) -> Option<Vec<Entry>> {
         let run = self.runs.iter().find(|run| run.holds(low))?;
         let skip = usize::try_from(low - run.first).expect("a run is in memory");
@@ -84,7 +84,7 @@ impl Fetches {
         Some(run.entries[skip..].iter().take_while(fits).cloned().collect())
     }
 
-    /// Notes that entries are wanted, unless they are being read.
+    /// Requests the entries in `low..high`, unless a read from `low` is already in progress.
     pub(super) fn want(&mut self, low: u64, high: u64, context: GetEntriesContext) {
         if !self.reading.contains(&low) {
             self.reading.push(low);
@@ -92,15 +92,15 @@ impl Fetches {
         }
     }
 
-    /// What is to be read now.
+    /// Takes the read requests that were made since the last call.
     pub(super) fn take_wanted(&mut self) -> Vec<Fetch> {
         std::mem::take(&mut self.wanted)
     }
 
-    /// Keeps what was read; returns for whom.
+    /// Caches the entries of a completed read. Returns raft's context, which names the follower.
     pub(super) fn keep(&mut self, fetched: Fetched) -> GetEntriesContext {
         let Fetched { context, run } = fetched;
-        // Nothing is known of a read that began before entries were replaced.
+        // A read that began before `clear` is not in `reading`, and its entries are discarded.
         if let Some(at) = self.reading.iter().position(|low| *low == run.first) {
             self.reading.swap_remove(at);
             self.runs.push_back(run);
@@ -111,7 +111,7 @@ impl Fetches {
         context
     }
 
-    /// Forgets everything, what is being read included: entries were replaced.
+    /// Drops the cache and all reads in progress, because log entries were replaced.
     pub(super) fn clear(&mut self) {
         *self = Fetches::default();
     }

@@ -12,12 +12,13 @@ use super::log::Log;
 use super::turn::parse_round;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Returns the answer to a message, if it is such a request and this member may answer at once.
+/// Returns the response to a follower's ReadIndex request, if this leader may answer without a
+/// round of heartbeats; `None` for any other message.
 pub(super) fn answer(raft: &Raft<Log>, request: &Message) -> Option<Message> {
     let is_request = request.r#type() == MessageType::MsgReadIndex
         && request.term <= raft.term
         && matches!(&request.entries[..], [entry] if parse_round(&entry.data).is_some());
-    // A change of members that is not applied yet may make the quorum larger.
+    // A membership change that is not applied yet may make the quorum larger.
     let is_settled = || {
         raft.state == StateRole::Leader && raft.commit_to_current_term() && !raft.has_pending_conf()
     };

@@ -6,25 +6,25 @@ use super::log::Log;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Which members still answer.
+/// A leader's view of which followers respond, are unreachable, or are slow.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    /// Those that answered in the election timeout before the current one.
+    /// The members that responded during the previous election timeout.
     answered: Vec<u64>,
-    /// Those to which a message was lost, and that have sent nothing since.
+    /// The members to which a message was lost, and that have sent nothing since.
     unreachable: Vec<u64>,
-    /// Those whose last heartbeat response said that their work pauses (`stalls.rs`).
+    /// The members whose last heartbeat response reported a stall (`stalls.rs`).
     slow: Vec<u64>,
 }
 
 impl Followers {
-    /// A message to a member was lost.
+    /// Marks a member as unreachable, because a message to it was lost.
     pub(super) fn on_unreachable(&mut self, raft: &Raft<Log>, member: u64) {
         self.unreachable.retain(|id| *id != member && raft.prs().get(*id).is_some());
         self.unreachable.push(member);
     }
 
-    /// A member has sent a message.
+    /// Marks the sender as reachable, and records whether its heartbeat response reports a stall.
     pub(super) fn on_message(&mut self, raft: &Raft<Log>, message: &Message) {
         let from = message.from;
         self.unreachable.retain(|id| *id != from);
@@ -34,24 +34,24 @@ impl Followers {
         }
     }
 
-    /// Whether a member is reachable, and has not said that its work pauses.
+    /// Whether a member is reachable and has not reported a stall.
     pub(super) fn is_well(&self, member: u64) -> bool {
         self.is_reachable(member) && !self.slow.contains(&member)
     }
 
-    /// Whether no message to a member is known to be lost since its last one.
+    /// Whether no message to a member is known to be lost since that member last sent one.
     pub(super) fn is_reachable(&self, member: u64) -> bool {
         !self.unreachable.contains(&member)
     }
 
-    /// Whether a member has answered in this election timeout or in the one before.
+    /// Whether a member has responded during the current or the previous election timeout.
     pub(super) fn has_answered(&self, member: u64, progress: &Progress) -> bool {
         progress.recent_active || self.answered.contains(&member)
     }
 
-    /// Remembers who has answered, before a tick makes raft forget it. raft does so once in an
-    /// election timeout, and a member that answers would seem to be gone until it has answered
-    /// again.
+    /// Saves which members have responded, before a tick resets raft's `recent_active` flags. raft
+    /// resets them once per election timeout, and a live member would then look dead until its next
+    /// response.
     pub(super) fn before_tick(&mut self, raft: &Raft<Log>) {
         if raft.state != StateRole::Leader {
             self.answered.clear();
@@ -62,13 +62,13 @@ impl Followers {
         }
     }
 
-    /// What the slowest member has that still answers a leader, or will have with the store
-    /// that it receives. A follower knows of none.
+    /// Returns the lowest match index among the members that still respond, counting a snapshot in
+    /// flight as received. Returns `u64::MAX` unless this member is the leader.
     pub(super) fn slowest(&self, raft: &Raft<Log>) -> u64 {
         if raft.state != StateRole::Leader {
             return u64::MAX;
         }
-        // A member to which messages are lost is probed.
+        // raft puts a member into the probe state when messages to it are lost.
         let active = raft.prs().iter().filter(|(id, progress)| {
             self.has_answered(**id, progress) || progress.state != ProgressState::Probe
         });
@@ -77,7 +77,8 @@ impl Followers {
     }
 }
 
-/// The members that receive a store which ends before a cut: they could not go on from there.
+/// Returns the members that are receiving a snapshot older than the truncation index `cut`. They
+/// could not continue from the log after that snapshot.
 pub(super) fn stranded(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
     let stranded = raft.prs().iter().filter(|(_, progress)| {
         progress.state == ProgressState::Snapshot && progress.pending_snapshot < cut
@@ -85,13 +86,13 @@ pub(super) fn stranded(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
     stranded.map(|(id, _)| MemberId(*id)).collect()
 }
 
-/// Whether a member receives the whole store.
+/// Whether this leader is sending a snapshot to any member.
 pub(super) fn receives_store(raft: &Raft<Log>) -> bool {
     raft.prs().iter().any(|(_, progress)| progress.state == ProgressState::Snapshot)
 }
 
-/// Whether a follower refused entries that it has accepted since. raft would go
-/// back behind them, perhaps to where the log is cut, and send a snapshot.
+/// Whether a message is a stale rejection of entries that the follower has accepted since. raft
+/// would move `next_idx` back before them, perhaps into the truncated log, and send a snapshot.
 pub(super) fn is_late(raft: &Raft<Log>, message: &eraftpb::Message) -> bool {
     let is_refusal = message.msg_type == eraftpb::MessageType::MsgAppendResponse && message.reject;
     let progress = raft.prs().get(message.from);

@@ -1,7 +1,7 @@
 //! Notices that a member has lost committed entries, as after a disk was rolled back.
 //!
-//! Raft assumes that no disk forgets. A member that has forgotten can still win an election with
-//! the vote of one that was down, and writes other entries at the same indexes.
+//! Raft assumes that no disk loses data. A member that has lost entries can still win an election
+//! with the vote of a member that was down, and then writes other entries at the same indexes.
 //!
 //! | a member finds | it |
 //! |---|---|
@@ -25,7 +25,7 @@ pub(super) struct Fork {
 }
 
 impl Fork {
-    /// Tells whether raft may see a message. The response to one that it may not is added to `out`.
+    /// Returns whether raft may see a message. If not, any response to it is added to `out`.
     ///
     /// # Panics
     /// The message proves that this member has lost committed entries.
@@ -38,7 +38,7 @@ impl Fork {
         let (log, &Message { from, term, index, commit, .. }) = (&raft.raft_log, message);
         let last = log.last_index();
         self.is_found &= raft.state != StateRole::Leader;
-        // raft counts this for no entry, and without a context for no read.
+        // raft counts this response for no entry and, as it has no context, for no read.
         let refusal = || Message {
             r#type: MessageType::MsgHeartbeatResponse.into(),
             from: raft.id,
@@ -68,9 +68,9 @@ impl Fork {
                 false
             }
             MessageType::MsgHeartbeat if last < commit => {
-                // A leader commits here what this member has acknowledged in the leader's term, and
-                // an acknowledgement leaves after the write. So the disk has lost entries, and
-                // perhaps a vote: a member that went on could break what it has promised.
+                // A leader's heartbeat commits only entries that this member has acknowledged in
+                // the leader's term, and an acknowledgement is sent after the write. So the disk
+                // has lost entries, and perhaps a vote: continuing could violate raft's safety.
                 let text = format!(
                     "tocommit({commit}) is out of range [lastIndex({last})]. Was the raft log \
                      corrupted, truncated, or lost?"
@@ -81,9 +81,10 @@ impl Fork {
                 let was_found = self.is_found;
                 let matches = || log.committed < index && log.match_term(index, message.log_term);
                 self.is_found = conflicts(raft, message).unwrap_or_else(|| was_found && !matches());
-                // Only once: the leader answers each response with an append.
+                // Refuse only once, because the leader answers each response with an append.
                 out.extend((self.is_found && !was_found).then(refusal));
-                // raft rejects a later append, and would acknowledge an earlier one unseen.
+                // raft rejects an append after the commit index, but would acknowledge an earlier
+                // one without comparing it.
                 !self.is_found || log.committed < index
             }
             _ => true,
@@ -91,7 +92,8 @@ impl Fork {
     }
 }
 
-/// Returns the last entry that a follower says it has in common with its leader, or has committed.
+/// Returns the last index that a follower's response reports as matching the leader's log, or as
+/// committed; 0 for any other message.
 pub fn held_by_sender(message: &Message) -> u64 {
     match (message.r#type(), message.reject) {
         (MessageType::MsgAppendResponse, false) | (MessageType::MsgHeartbeatResponse, true) => {
@@ -101,8 +103,8 @@ pub fn held_by_sender(message: &Message) -> u64 {
     }
 }
 
-/// Tells whether an append contradicts the last committed entry, if it shows that. Terms never fall
-/// within a log.
+/// Returns whether an append conflicts with this member's last committed entry; `None` if the
+/// append does not show that. Relies on terms never decreasing within a log.
 fn conflicts(raft: &Raft<Log>, append: &Message) -> Option<bool> {
     let committed = Some(raft.raft_log.committed).filter(|it| append.index <= *it)?;
     let own = raft.raft_log.term(committed).ok().filter(|term| *term > 0)?;

@@ -1,9 +1,10 @@
 //! [`History`]: distinguishes clusters that have the same ids.
 //!
-//! Raft takes two logs with the same index and term for equal. That holds only within one run of
-//! one cluster. Ids follow from the flags, so every bootstrap and every `etcdutl snapshot restore`
-//! with the same flags gives the same ids, indexes and terms again. Members therefore compare
-//! where they began before they exchange messages: the initial store, and the first command.
+//! Raft treats two logs with the same index and term as equal. That holds only within one lifetime
+//! of one cluster. Ids are derived from the flags, so every bootstrap and every `etcdutl snapshot
+//! restore` with the same flags produces the same ids, indexes and terms again. Before they
+//! exchange messages, members therefore compare their origins: the initial store, and the first
+//! command.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -12,7 +13,7 @@ use super::rows::{ENTRIES, META, decode_entry, pair, read_pair};
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::LogIndex;
 
-/// How a cluster began.
+/// The origin of a cluster: its initial store and its first command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct History {
     /// The revision of the restored snapshot; 0 for a cluster that began without data.
@@ -22,7 +23,7 @@ pub struct History {
     #[doc(hidden)]
     pub checksum: u64,
     /// A checksum of the first committed command, or 0 while that is unknown. It differs between
-    /// runs, because a command names its proposer's boot, which begins at random.
+    /// bootstraps, because a command contains its proposer's boot number, which starts at random.
     #[doc(hidden)]
     pub run: u64,
 }
@@ -38,16 +39,16 @@ impl History {
             || self.run != 0 && other.run != 0 && self.run != other.run
     }
 
-    /// Reads the history of a log. Logs of earlier releases have none, and neither has that of a
-    /// new member before the leader reaches it.
+    /// Reads the history that a log records. Logs of earlier releases have none, and a new member's
+    /// log has none until the leader contacts that member.
     pub(crate) fn read(log: &dyn Engine) -> Option<History> {
         let (revision, checksum) = read_pair(log, b"history").ok()?;
         let (_, run) = read_pair(log, b"run").ok()?;
         Some(History { revision, checksum, run })
     }
 
-    /// Writes the history of a log, and waits for the disk. `start` is the index before the
-    /// cluster's first entry, if this member knows it.
+    /// Writes the history into a log, and syncs it. `start` is the index before the cluster's first
+    /// entry, if this member knows that index.
     pub(crate) fn write(self, log: &dyn Engine, start: Option<LogIndex>) {
         let mut batch = Batch::default();
         batch.put(META, b"history", &pair(self.revision, self.checksum));
@@ -55,7 +56,7 @@ impl History {
         log.write_synced(batch);
     }
 
-    /// Computes [`History::run`], if the log still has the first command and that is applied.
+    /// Computes [`History::run`], if the cluster's first command is applied and still in the log.
     pub(crate) fn find_run(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
         let (mut last, _) = read_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
@@ -77,7 +78,7 @@ impl History {
     }
 }
 
-/// Sets the number from which a new log counts its boots, and waits for the disk.
+/// Sets the boot number from which a new log counts its starts, and syncs it.
 pub fn set_first_boot(log: &dyn Engine, boot: u64) {
     let mut batch = Batch::default();
     batch.put(META, b"boot", &boot.to_be_bytes());

@@ -1,11 +1,11 @@
 //! The raft log: rows in the log engine, with the recent entries in memory.
 //!
-//! raft reads through [`Log`] and never waits: what it appended in a turn is in
-//! the tail at once. The rows (`rows.rs`) are written by [`super::persist`], which
-//! the writer calls.
+//! raft reads through [`Log`] and never waits: the entries that it has appended in a turn are in
+//! the in-memory tail at once. The rows on disk (`rows.rs`) are written by [`super::persist`],
+//! which the writer calls.
 //!
-//! - Every entry above `persisted` is in the tail, and so is every entry that the
-//!   store has not applied yet, unless the log had it at the start.
+//! - Every entry above `persisted` is in the tail. So is every entry that the store has not applied
+//!   yet, unless the entry was already in the log at startup.
 //! - `cut.0 < tail`'s first index `<= last + 1`.
 
 use std::cell::RefCell;
@@ -30,9 +30,8 @@ use crate::engine::{Batch, Damage, Engine, Gap};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// What the tail keeps in memory beyond the entries not yet on disk: enough
-/// for a follower that is a few seconds behind; an older entry is read from
-/// the engine.
+/// The bytes of recent entries that stay in memory although they are on disk: enough for a follower
+/// that lags by a few seconds. Older entries are read from the engine.
 const TAIL_BYTES_MAX: usize = 4 << 20;
 
 /// The raft log of one member.
@@ -43,26 +42,25 @@ pub struct Log {
     hard_state: HardState,
     voters: Vec<u64>,
     learners: Vec<u64>,
-    /// Index and term of the entry before the first one kept.
+    /// The truncation point: index and term of the entry before the log's first entry.
     cut: (u64, u64),
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     last: (u64, u64),
     persisted: u64,
-    /// The last entry that may leave the tail once it is on disk.
+    /// The last index that may be evicted from the in-memory tail once it is on disk.
     released: u64,
-    /// The bytes of all entries that the log had at the start, and that were appended since.
+    /// The total bytes of the entries that the log had at startup or has appended since.
     appended_bytes: u64,
-    /// What the store has applied, for snapshots.
+    /// The store's applied index, which raft uses as the index of a snapshot.
     applied: u64,
-    /// Entries that were read from the disk for followers. raft reads through a shared
-    /// reference.
+    /// Old entries that were read from disk for followers. It is a `RefCell` because raft reads
+    /// through a shared reference.
     fetches: RefCell<Fetches>,
 }
 
 impl Log {
-    /// Writes the rows of a new log that begins behind `index`, the index of the
-    /// store's genesis.
+    /// Writes and syncs an empty log that begins after `index`, the initial store's applied index.
     pub fn create(engine: &dyn Engine, identity: Identity, index: LogIndex, term: Term) {
         let hard_state = peer::HardState { term: term.0, vote: 0, commit: index.0 };
         let mut batch = Batch::default();
@@ -73,17 +71,17 @@ impl Log {
         engine.write_synced(batch);
     }
 
-    /// Whether `engine` holds a log at all.
+    /// Whether `engine` holds a raft log.
     pub fn exists(engine: &dyn Engine) -> bool {
         engine.get(META, b"identity").is_some()
     }
 
-    /// Opens the log of a member whose store has applied up to `applied`, and
-    /// counts the boot.
+    /// Opens the log of a member whose store has applied all entries up to `applied`, and
+    /// increments the boot number.
     ///
     /// # Errors
-    /// A missing row, a hole, or a store that is ahead of the log: nothing is
-    /// repaired by forgetting.
+    /// A row or an entry is missing, or the store is ahead of the log. Damage is never repaired by
+    /// dropping data.
     pub fn open(
         engine: Arc<dyn Engine>,
         voters: &[MemberId],
@@ -95,8 +93,8 @@ impl Log {
         Ok(log)
     }
 
-    /// Does all checks of [`Log::open`], and writes nothing. With the term of the applied entry, a
-    /// log that has lost only applied entries begins after that one.
+    /// Does all checks of [`Log::open`], and writes nothing. If `term`, the term of the applied
+    /// entry, is given, a log that has lost only applied entries begins after the applied entry.
     pub(crate) fn inspect(
         engine: Arc<dyn Engine>,
         applied: LogIndex,
@@ -128,14 +126,14 @@ impl Log {
             None => log.load()?,
         }
         log.check(applied)?;
-        // Of the entries that are committed later, the tail has what fits.
+        // Entries that were in the log at startup may leave the tail before they are applied.
         log.released = log.last.0;
         // The commit index is written lazily; what is applied was committed.
         log.hard_state.commit = log.hard_state.commit.max(applied.0);
         Ok(log)
     }
 
-    /// Makes the engine of an inspected log writable, and counts the boot.
+    /// Makes the engine of an inspected log writable, and stores the new boot number.
     pub(crate) fn resume(&self) -> Result<(), Damage> {
         let mut batch = Batch::default();
         batch.put(META, b"boot", &self.boot.to_be_bytes());
@@ -146,8 +144,8 @@ impl Log {
         self.engine.resume(batch)
     }
 
-    /// Cuts the log at the applied entry, and loads the rest. A member that lacks any later entry
-    /// may have acknowledged it, and must not vote.
+    /// Truncates a log with a gap at the applied entry, and loads the later entries. Fails if one
+    /// of those is missing: the member may have acknowledged it, and must not vote.
     fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), Damaged> {
         let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
         if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
@@ -199,8 +197,8 @@ impl Log {
         Ok(())
     }
 
-    /// Visits the entries behind `applied` that are known to be committed, as
-    /// they come from the disk: no more than one of them is in memory.
+    /// Visits the entries after `applied` that are known to be committed. They are streamed from
+    /// disk, so only one entry is in memory at a time.
     ///
     /// # Errors
     /// An entry that cannot be read.
@@ -224,18 +222,17 @@ impl Log {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Marks all entries as committed, which they are while this member is the
-    /// only voter.
+    /// Marks all entries as committed. This is correct only while this member is the sole voter.
     pub fn commit_all(&mut self) {
         self.hard_state.commit = self.last.0;
     }
 
-    /// Marks every entry as committed that a client may have been told is done, for a member that
-    /// will not hear from a leader again.
+    /// Marks as committed every entry that may have been acknowledged to a client. For a member
+    /// that will never hear from a leader again.
     ///
     /// The commit index on disk is only a lower bound: a power cut loses its last updates, and a
-    /// follower learns of a commit after the client does. The one known upper bound is that of a
-    /// leader which has stepped down (`durable_commit.rs`).
+    /// follower learns of a commit after the client does. An upper bound is known only if this
+    /// member recorded one when it stepped down as leader (`durable_commit.rs`).
     pub(crate) fn commit_tail(&mut self) {
         let last = match read_pair(&*self.engine, b"abandoned") {
             Ok((commit, term)) if term == self.last.1 => commit.min(self.last.0),
@@ -244,18 +241,18 @@ impl Log {
         self.hard_state.commit = self.hard_state.commit.max(last);
     }
 
-    /// The term that the member is in.
+    /// Returns the member's current raft term.
     pub(crate) fn current_term(&self) -> Term {
         Term(self.hard_state.term)
     }
 
-    /// Replaces the uncommitted entries with membership changes, and commits those without a
-    /// quorum. Waits for the disk.
+    /// Replaces the uncommitted entries with `changes`, commits those membership changes without a
+    /// quorum, and syncs the log.
     pub fn force(&mut self, changes: Vec<(Change, Vec<u8>)>) {
         self.force_as(self.identity.member, changes);
     }
 
-    /// Does the same as [`Log::force`], and sets the id of this member in the same write.
+    /// Forces membership changes like [`Log::force`], and sets this member's id in the same write.
     pub(crate) fn force_as(&mut self, member: MemberId, changes: Vec<(Change, Vec<u8>)>) {
         self.identity.member = member;
         // A new term keeps these entries apart from those that other members still write.
@@ -291,13 +288,13 @@ impl Log {
         self.persisted = self.last.0;
     }
 
-    /// Sets the members as of the last replayed entry: raft starts with them.
+    /// Sets the voters and learners with which raft starts: those as of the last replayed entry.
     pub fn set_members(&mut self, voters: &[MemberId], learners: &[MemberId]) {
         self.voters = voters.iter().map(|member| member.0).collect();
         self.learners = learners.iter().map(|member| member.0).collect();
     }
 
-    /// The term of an entry that the log holds, or of the one where it is cut.
+    /// Returns the term of an entry in the log, or of the last truncated entry.
     ///
     /// # Errors
     /// An index that is not in the log.
@@ -311,35 +308,35 @@ impl Log {
         self.identity
     }
 
-    /// A number that rises each time this log is opened.
+    /// Returns the boot number, which increases each time this log is opened.
     pub fn boot(&self) -> u64 {
         self.boot
     }
 
-    /// The engine behind the rows, for the writer.
+    /// Returns the engine that stores the log, for the writer.
     pub fn engine(&self) -> Arc<dyn Engine> {
         self.engine.clone()
     }
 
-    /// The last entry before the first one kept.
+    /// Returns the index of the last truncated entry, just before the log's first entry.
     pub(super) fn cut(&self) -> u64 {
         self.cut.0
     }
 
-    /// The bytes of all entries that the log had at the start, and that were appended since.
+    /// Returns the total bytes of the entries that the log had at startup or has appended since.
     pub(super) fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
 
-    /// The store has applied the entries up to `index`. One that a snapshot replaces may
-    /// still be behind the snapshot.
+    /// Records that the store has applied the entries up to `index`. The applied index never
+    /// decreases: a store that a snapshot is replacing may still report an older one.
     pub(super) fn on_applied(&mut self, index: u64) {
         self.applied = self.applied.max(index);
         self.released = self.applied;
         self.shrink_tail();
     }
 
-    /// Begins anew behind a snapshot, which holds everything up to a place.
+    /// Empties the log in memory, so that it continues after a snapshot's index and term.
     pub(super) fn restore(&mut self, place: (u64, u64)) {
         self.cut = place;
         self.last = place;
@@ -351,17 +348,17 @@ impl Log {
         self.fetches.get_mut().clear();
     }
 
-    /// Entries that raft waits for, to be read from the disk.
+    /// Takes the requests for old entries that raft is waiting for, to be read from disk.
     pub(super) fn take_wanted(&mut self) -> Vec<Fetch> {
         self.fetches.get_mut().take_wanted()
     }
 
-    /// Takes entries that were read; returns for whom.
+    /// Caches entries that were read from disk. Returns raft's context, which names the follower.
     pub(super) fn on_fetched(&mut self, fetched: Fetched) -> GetEntriesContext {
         self.fetches.get_mut().keep(fetched)
     }
 
-    /// Takes entries into the tail; true if they replace older ones.
+    /// Appends entries to the in-memory tail. Returns true if they overwrite existing entries.
     pub(super) fn append(&mut self, entries: &[Entry]) -> bool {
         let Some(first) = entries.first() else { return false };
         assert!(first.index > self.cut.0, "raft appended below the cut");
@@ -398,7 +395,7 @@ impl Log {
         self.hard_state = hard_state.clone();
     }
 
-    /// The rows up to `index` are on disk, unless they were replaced since.
+    /// Records that the entries up to `index` are on disk, unless they were overwritten since.
     pub(super) fn on_persisted(&mut self, index: u64, term: u64) {
         if self.term(index).is_ok_and(|held| held == term) {
             self.persisted = self.persisted.max(index);
@@ -418,12 +415,12 @@ impl Log {
         }
     }
 
-    /// Forgets everything up to and including an entry, given by its index and
-    /// term; answers what [`super::persist`] has to write.
+    /// Truncates the log in memory up to and including the entry with this index and term. Returns
+    /// the truncation point, which [`super::persist`] has to write.
     pub(super) fn cut_to(&mut self, (index, term): (u64, u64)) -> (u64, u64) {
         assert!(index <= self.persisted, "the log is cut only where it is on disk");
         self.cut = (index, term);
-        // The store holds the entry, perhaps since a replay that was not reported.
+        // The store has applied the entry, perhaps in a replay that was never reported.
         self.on_applied(index);
         while self.tail.front().is_some_and(|entry| entry.index <= index) {
             let entry = self.tail.pop_front().expect("the tail has a first entry");
@@ -515,8 +512,8 @@ impl Storage for Log {
         Ok(self.last.0)
     }
 
-    /// The store that is sent to the follower is as of this place or a later one: the
-    /// follower takes the place from the store.
+    /// Returns only snapshot metadata, as of the applied index. The store that is sent may be
+    /// newer, so the follower takes the index and term from that store.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let (voters, learners) = (self.voters.clone(), self.learners.clone());
         let mut snapshot = Snapshot::default();

@@ -1,7 +1,7 @@
 //! Passes raft's log lines from slog to `tracing`.
 //!
-//! Only the text and the level cross: raft's key-value pairs repeat what the
-//! driver's own lines say with our names.
+//! Only the text and the level are forwarded: raft's key-value pairs repeat what the driver already
+//! logs.
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 
@@ -16,7 +16,7 @@ impl Drain for ToTracing {
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{text}"),
             Level::Warning => tracing::warn!(target: "raft", "{text}"),
-            // Elections are reported by the driver, once, in our words.
+            // The driver logs elections itself, so raft's info lines are only debug lines here.
             Level::Info | Level::Debug => tracing::debug!(target: "raft", "{text}"),
             Level::Trace => tracing::trace!(target: "raft", "{text}"),
         }
@@ -24,7 +24,7 @@ impl Drain for ToTracing {
     }
 }
 
-/// The logger that raft is given.
+/// Returns a slog logger for raft that forwards to `tracing`.
 pub(super) fn logger() -> Logger {
     Logger::root(ToTracing, o!())
 }

@@ -6,32 +6,32 @@ use super::retention::Retention;
 use crate::budget;
 use kat_proto::ids::{LogIndex, MemberId};
 
-/// The entries of one append message.
+/// The maximum bytes of entries in one append message.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Append messages on their way to one peer; with the bytes of each, 256 MiB.
+/// The maximum number of append messages in flight to one peer: 256 MiB at 1 MiB each.
 const INFLIGHT_MESSAGES_MAX: usize = 256;
-/// Entries that are not yet committed; a proposal beyond is refused.
+/// The maximum bytes of uncommitted entries. raft drops proposals beyond this limit.
 pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-/// Committed entries that one ready carries.
+/// The maximum bytes of committed entries in one raft `Ready`.
 const COMMITTED_BYTES_MAX: usize = 16 << 20;
 
-/// What an operator's profile and the simulator decide.
+/// The raft settings that come from the operator's configuration or from the simulator.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Ticks without a leader after which a member campaigns.
     pub election_ticks: usize,
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: usize,
-    /// The exact election timeout in ticks, where chance is not wanted.
+    /// A fixed election timeout in ticks, instead of a random one, for deterministic runs.
     pub election_ticks_exact: Option<usize>,
-    /// How far the store had applied when it was opened.
+    /// The store's applied index when the store was opened.
     pub applied: LogIndex,
     /// How much of the log is kept for members that fall behind.
     pub retention: Retention,
 }
 
 impl Options {
-    /// The configuration of a member's raft.
+    /// Returns the `raft` crate's configuration for a member.
     pub(super) fn config(&self, member: MemberId) -> Config {
         let exact = self.election_ticks_exact;
         Config {
@@ -46,8 +46,8 @@ impl Options {
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
-            // raft 0.7 puts entries behind an empty append without looking
-            // where they begin; the follower then acknowledges one too many.
+            // raft 0.7 adds entries to an empty append without checking where they begin; the
+            // follower then acknowledges one entry too many.
             batch_append: false,
             max_uncommitted_size: budget::scaled_queue(UNCOMMITTED_BYTES_MAX) as u64,
             max_committed_size_per_ready: budget::scaled(COMMITTED_BYTES_MAX) as u64,

@@ -1,6 +1,7 @@
-//! Continues an intact log from the store of another member, while the member is closed.
+//! Adapts the intact log of a closed member to a store that was fetched from another member.
 //!
-//! That store holds the committed entries up to some index. The member must keep every promise:
+//! The fetched store holds the committed entries up to some index. This member must not lose its
+//! vote or an entry that it has acknowledged:
 //!
 //! | the log at the store's index | result |
 //! |---|---|
@@ -29,8 +30,8 @@ pub(crate) fn check_alone(engine: &Arc<dyn Engine>) -> Result<LogIndex, Damaged>
     Log::inspect(Arc::clone(engine), cut, None).map(|_| cut)
 }
 
-/// Returns the batch with which a log continues from a store, which is in a generation of the state
-/// engine and holds the entries up to `index`.
+/// Returns the write batch that makes a log continue from a fetched store. That store is in
+/// `generation` of the state engine, and holds the entries up to `index`.
 pub(crate) fn rebase(
     engine: &dyn Engine,
     (LogIndex(index), Term(term)): (LogIndex, Term),

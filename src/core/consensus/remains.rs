@@ -7,10 +7,12 @@ use super::rows::{ENTRIES, decode_entry, read_hard_state};
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 
-/// Visits the entries that follow `applied` without a hole, in the rows that consecutive writes to
-/// a log have left. It ends at their commit index: a later write may have replaced the others.
-/// No leader replaces the entries of a sole voter, which writes its commit index lazily. `visit`
-/// tells whether there is a sole voter after its entry.
+/// Visits the consecutive entries after `applied` in `writes`, the rows that were salvaged from
+/// consecutive writes to a damaged log.
+///
+/// Stops at the salvaged commit index, because a lost write may have overwritten later entries. A
+/// sole voter continues past it: no leader overwrites its entries, and it writes its commit index
+/// lazily. `visit` returns whether the cluster has a sole voter after the visited entry.
 pub(crate) fn replay_remains(
     writes: &dyn Engine,
     applied: LogIndex,

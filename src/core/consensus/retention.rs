@@ -1,30 +1,30 @@
 //! [`Retention`]: how much of the log is kept for members that fall behind.
 //!
-//! What the store holds durably is needed by other members alone. One that is a little
-//! behind gets entries, which is cheap; one that is further behind gets the whole store.
+//! Entries that the store has flushed are needed only by other members. A member that lags a little
+//! gets entries, which is cheap; a member that lags further gets a snapshot of the whole store.
 
 use std::collections::VecDeque;
 
-/// Bytes of entries that are kept at most for other members. Their number says little: one
-/// entry may hold a megabyte.
+/// The maximum bytes of entries that are kept for other members. A limit on the number of entries
+/// is not enough, because one entry may hold a megabyte.
 const BYTES_MAX: u64 = 256 << 20;
-/// The same from when a member receives the whole store until it has caught up: it needs the
-/// entries behind the store, or else it would receive the store again. That is 15 MB a second
-/// for as long as 100 GB take at 50 MB a second.
+/// The maximum bytes of entries that are kept while a member receives a snapshot and then catches
+/// up. Without the entries after the snapshot, it would need another snapshot. The limit covers
+/// writes of 15 MB/s during a transfer of 100 GB at 50 MB/s.
 pub(crate) const BYTES_MAX_FOR_STORE: u64 = 32 << 30;
-/// The entries kept for other members take no more than this part of what the disk has left.
-/// Without space the log could not go on, and the other members can receive the store.
-/// The engine may keep a few files with entries before the cut besides.
+/// The entries kept for other members use at most the disk's free space divided by this number. A
+/// full disk would stop the log, whereas lagging members can get a snapshot. The engine may also
+/// keep a few files with truncated entries.
 const PART_OF_FREE_BYTES: u64 = 4;
-/// Places that are remembered. Beyond, the log is cut at fewer of them.
+/// The maximum number of flush positions that are remembered as possible truncation points.
 const PLACES_MAX: usize = 1024;
 
-/// When the log is cut, and how much of it stays.
+/// The thresholds for truncating the raft log.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// The log is cut when it has more entries than this: etcd's `--snapshot-count`.
+    /// The log is truncated when it has more entries than this: etcd's `--snapshot-count`.
     pub cut_after: u64,
-    /// Entries that stay: etcd's `--snapshot-catchup-entries`.
+    /// The number of entries that stay after a truncation: etcd's `--snapshot-catchup-entries`.
     pub entries: u64,
 }
 
@@ -37,15 +37,16 @@ impl Default for Retention {
 /// Index and term of an entry.
 type Place = (u64, u64);
 
-/// The places up to which the store was durable, ascending, since the last cut.
+/// The log positions at which the store was flushed since the last truncation. The next truncation
+/// point is chosen among them.
 #[derive(Debug)]
 pub(super) struct Durable {
     retention: Retention,
-    /// Each with the bytes that had been appended by then.
+    /// The flush positions in ascending order, each with the log's total appended bytes by then.
     places: VecDeque<(Place, u64)>,
-    /// The bytes that had been appended up to the last cut.
+    /// The log's total appended bytes at the last truncation point.
     cut_bytes: u64,
-    /// Whether a member has received the whole store, and has not caught up since.
+    /// Whether a member has been sent a snapshot, and has not caught up since.
     catches_up: bool,
 }
 
@@ -54,8 +55,8 @@ impl Durable {
         Durable { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
     }
 
-    /// Precedes the first place, at `index`, with the one before the entries that stay. A restart
-    /// forgets all places, so the log of a member that restarts often would never be cut.
+    /// Before the first flush position, `index`, adds a position `retention.entries` earlier. A
+    /// restart forgets all positions, so a member that restarts often would never truncate its log.
     pub(super) fn seed(&mut self, index: u64, cut: u64, term_of: impl FnOnce(u64) -> Option<u64>) {
         let earlier = index.saturating_sub(self.retention.entries.max(1));
         if self.places.is_empty()
@@ -66,7 +67,7 @@ impl Durable {
         }
     }
 
-    /// The store is durable up to a place.
+    /// Records a flush of the store up to `place`. `appended` is the log's total appended bytes.
     pub(super) fn push(&mut self, place: Place, appended: u64) {
         self.places.push_back((place, appended));
         if self.places.len() > PLACES_MAX {
@@ -74,16 +75,19 @@ impl Durable {
         }
     }
 
-    /// The log begins anew, behind so many appended bytes.
+    /// Forgets all flush positions, because a snapshot has replaced the log. `appended` is the
+    /// log's total appended bytes.
     pub(super) fn clear(&mut self, appended: u64) {
         self.places.clear();
         self.cut_bytes = appended;
     }
 
-    /// Where to cut a log that is cut at `cut` now, and whose disk has `free` bytes left.
-    /// `slowest` is what the slowest member has that answers; `None` if there is no other
-    /// member. `sends_store` tells whether a member receives the whole store. At least what
-    /// came since the last place but one stays.
+    /// Chooses the next truncation point, if a truncation is due. The entries after the
+    /// second-newest flush position always stay.
+    ///
+    /// - `cut` is the current truncation index, and `free` the free bytes of the log's disk.
+    /// - `slowest` is the lowest match index of a responding member; `None` without other members.
+    /// - `sends_store` is true while a member is receiving a snapshot.
     pub(super) fn take_cut(
         &mut self,
         cut: u64,
@@ -97,7 +101,7 @@ impl Durable {
         self.catches_up = sends_store || (self.catches_up && is_behind);
         let bytes_max = if self.catches_up { BYTES_MAX_FOR_STORE } else { BYTES_MAX };
         let bytes_max = bytes_max.min(free / PART_OF_FREE_BYTES);
-        // The bytes of a place include those of later entries, so none may seem to be left.
+        // A position's byte count includes later entries, so the remainder may appear to be 0.
         let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
             last.saturating_sub(cut) > self.retention.cut_after || is_large(self.cut_bytes);
@@ -107,7 +111,7 @@ impl Durable {
         let kept = last.saturating_sub(self.retention.entries);
         let needed = slowest.map_or(last, |slowest| slowest.min(kept));
         let newest = self.places.len() - 1;
-        // Behind what a member needs, unless too much stays with a cut one place earlier.
+        // Keep what a member needs, unless truncating one position earlier keeps too many bytes.
         let at = (0..newest).rev().find(|at| {
             let earlier = at.checked_sub(1).map_or(self.cut_bytes, |at| self.places[at].1);
             self.places[*at].0.0 <= needed || is_large(earlier)
@@ -123,7 +127,7 @@ impl Durable {
 mod tests {
     use super::*;
 
-    /// A store that was durable at each of these indexes, with so many bytes an entry.
+    /// Returns flush positions at `indexes`, for a log with `bytes` bytes per entry.
     fn durable(indexes: &[u64], bytes: u64) -> Durable {
         let mut durable = Durable::new(Retention { cut_after: 100, entries: 50 });
         for index in indexes {

@@ -14,7 +14,8 @@
 //! | `meta` | `abandoned` | last commit and term as a leader (`durable_commit.rs`); optional |
 //! | `meta` | `no_way_back` | empty: the member may not go back to etcd (`transfer.rs`); optional |
 //!
-//! Rows of `entries` up to the cut may be left, with holes. They are not part of the log.
+//! Rows of `entries` up to the truncation point `cut` may remain, with holes. They are not part of
+//! the log.
 
 use prost::Message as _;
 use raft::eraftpb::Entry;
@@ -24,11 +25,11 @@ use crate::engine::{Batch, Engine, Family};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// The families of a log engine, in the order of their numbers.
+/// The column families of the log engine, in the order of their numbers.
 pub const FAMILIES: &[&str] = &["entries", "meta"];
 pub(super) const ENTRIES: Family = Family(0);
 pub(super) const META: Family = Family(1);
-/// The row that names the generation of the state engine.
+/// The key of the row that holds the generation number of the state engine in use.
 pub const GENERATION_ROW: &[u8] = b"state";
 
 /// Why a log cannot be used.
@@ -41,24 +42,24 @@ pub struct Damaged(pub(super) String);
 pub struct Identity {
     /// The cluster that the log belongs to.
     pub cluster: ClusterId,
-    /// The member that wrote it.
+    /// The member that wrote the log.
     pub member: MemberId,
 }
 
-/// The identity row of a log engine, if it has one.
+/// Reads the cluster id and member id from a log engine, if it has them.
 pub fn identity(engine: &dyn Engine) -> Option<Identity> {
     let (cluster, member) = read_pair(engine, b"identity").ok()?;
     Some(Identity { cluster: ClusterId(cluster), member: MemberId(member) })
 }
 
-/// The last entry of a log that is not open: its index and its term.
+/// Returns the index and term of the last entry of a log that is not open.
 ///
 /// # Errors
 /// A row that is missing or cannot be read.
 pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
     let (cut, term) = read_pair(engine, b"cut")?;
     let row = |index: u64| engine.get(ENTRIES, &index.to_be_bytes());
-    // The entries have no holes, so that halving finds the last one.
+    // The entries have no holes, so a binary search finds the last one.
     let mut step = 1_u64;
     while row(cut + step).is_some() {
         step *= 2;
@@ -76,14 +77,14 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
     Ok((LogIndex(last), Term(entry.term)))
 }
 
-/// The ids that the cluster of a log had before.
+/// Returns the earlier ids of the log's cluster, from before it was renamed.
 pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
     let row = engine.get(META, b"former").unwrap_or_default();
     let (ids, _) = row.as_chunks::<8>();
     ids.iter().map(|id| ClusterId(u64::from_be_bytes(*id))).collect()
 }
 
-/// Gives the cluster of a log that is not open another id, and waits for the disk.
+/// Changes the cluster id in a log that is not open, records the former id, and syncs the log.
 ///
 /// # Errors
 /// A row that is missing or cannot be read.
@@ -99,18 +100,18 @@ pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Dam
     Ok(())
 }
 
-/// The memory that an entry takes.
+/// Estimates the memory that an entry uses, in bytes.
 pub(super) fn size(entry: &Entry) -> usize {
-    // The payload plus what the struct and its row's key take.
+    // The payload, plus the struct and the key of its row.
     entry.data.len() + entry.context.len() + 48
 }
 
-/// The row of two numbers.
+/// Encodes two numbers as a row value, 8 bytes big-endian each.
 pub(super) fn pair(first: u64, second: u64) -> [u8; 16] {
     (u128::from(first) << 64 | u128::from(second)).to_be_bytes()
 }
 
-/// Reads a row of two numbers.
+/// Reads a metadata row that holds two numbers.
 pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), Damaged> {
     let row = engine.get(META, key).ok_or_else(|| missing(key))?;
     let Ok(bytes) = <[u8; 16]>::try_from(row.as_ref()) else {
@@ -126,7 +127,7 @@ pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
     read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
 }
 
-/// The generation of the state engine that belongs to the log.
+/// Reads which generation of the state engine holds the store that belongs to this log.
 ///
 /// # Errors
 /// A row that cannot be read.
@@ -155,7 +156,7 @@ fn name(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// Reads an entry.
+/// Decodes a row of `entries`, and checks that the entry's index matches the row's key.
 pub(super) fn decode_entry(key: &[u8], value: &[u8]) -> Result<Entry, String> {
     let Ok(index) = key.try_into().map(u64::from_be_bytes) else {
         return Err(format!("its key has {} bytes, not 8", key.len()));

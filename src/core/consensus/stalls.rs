@@ -1,14 +1,14 @@
 //! [`Stalls`]: keeps a member that makes no progress from leading.
 //!
-//! raft judges a member by its messages, and a member sends those while its disk or its store
-//! stands still. So the caller reports the member's [`Condition`] with each tick.
+//! raft judges a member by its messages, and a member still sends messages while its disk or its
+//! store hangs. So the caller reports the member's [`Condition`] with each tick.
 //!
-//! - A follower that is not well sets `reject` in its heartbeat responses. Stock etcd and earlier
-//!   releases ignore the field there, and always count as well.
-//! - A stuck leader gives up only if the voters that are well are a majority. When all disks
+//! - A slow or stuck follower sets `reject` in its heartbeat responses. Stock etcd and earlier kat
+//!   releases ignore the field there, and always count as healthy.
+//! - A stuck leader gives up leadership only if the healthy voters are a majority. When all disks
 //!   pause, or the quorum needs this member, another leader would do no better.
-//! - It asks one voter to take over, then another, and then steps down: a transfer needs a voter
-//!   that has the whole log, and the entries that it lacks may be on the stuck disk.
+//! - A stuck leader tries a transfer to one voter, then to another, and then steps down. A transfer
+//!   needs a voter with the whole log, and the entries that it lacks may be on the stuck disk.
 //! - A stuck follower campaigns late. It must campaign in the end, because it may have the only
 //!   copy of a committed entry.
 
@@ -22,15 +22,15 @@ use kat_proto::kat::peer::{Message, MessageType};
 /// Election timeouts by which a stuck member delays its campaign.
 const CAMPAIGN_DELAY: usize = 3;
 
-/// Whether the work of a member advances.
+/// Whether a member is making progress with its work, as its watchdog measures it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Condition {
-    /// It does, or there is none.
+    /// The member makes progress, or is idle.
     #[default]
     Well,
-    /// It pauses. The member is no good successor.
+    /// The member has paused briefly, so it is a poor choice as the next leader.
     Slow,
-    /// It stands still. The member must not lead.
+    /// The member has stopped making progress, and must not be the leader.
     Stuck,
 }
 
@@ -38,16 +38,17 @@ pub(crate) enum Condition {
 #[derive(Debug, Default)]
 pub(super) struct Stalls {
     pub(super) condition: Condition,
-    /// Ticks for which this stuck leader has tried to hand over.
+    /// Ticks for which this stuck leader has tried to transfer leadership.
     yielding: usize,
-    /// The voter that it asked last.
+    /// The target of the last attempt to transfer leadership.
     asked: Option<u64>,
     /// Ticks by which this stuck follower has delayed its campaign.
     delayed: usize,
 }
 
 impl Stalls {
-    /// Acts on the condition, and returns whether raft gets this tick.
+    /// Transfers leadership or delays a campaign if this member is stuck. Returns whether the
+    /// caller should tick raft.
     pub(super) fn before_tick(&mut self, node: &mut RawNode<Log>, followers: &Followers) -> bool {
         if self.condition != Condition::Stuck {
             *self = Stalls { condition: self.condition, ..Stalls::default() };
@@ -90,7 +91,7 @@ impl Stalls {
         delays
     }
 
-    /// Reports the condition to the leader.
+    /// Sets `reject` in outgoing heartbeat responses, to report a stall to the leader.
     pub(super) fn mark(&self, messages: &mut [Message]) {
         if self.condition != Condition::Well {
             for message in messages {

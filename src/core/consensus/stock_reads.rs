@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// The length of kat's own contexts, which are unique.
+/// The length in bytes of kat's own ReadIndex contexts, which are already unique.
 const OWN_BYTES: usize = 24;
-/// The length of the prefix: member, boot, count, and a byte that sets it apart from those.
+/// The length in bytes of the prefix for etcd's contexts: member id, boot number, a counter, and
+/// one byte that makes the result longer than kat's own contexts.
 const PREFIX_BYTES: usize = OWN_BYTES + 1;
 
-/// The count of the requests that this boot has prefixed.
+/// The number of ReadIndex requests from stock etcd that this member has prefixed since it started.
 #[derive(Default)]
 pub(super) struct StockReads(u64);
 
@@ -29,7 +30,7 @@ impl StockReads {
     }
 }
 
-/// Removes the prefix from the response.
+/// Removes the prefix from the context of a ReadIndex response. Other messages are unchanged.
 pub(super) fn unwrap(mut message: Message) -> Message {
     if let Some(context) = context(&mut message, MessageType::MsgReadIndexResp)
         && context.len() >= PREFIX_BYTES

@@ -1,8 +1,8 @@
-//! Who leads next, when a raft leader hands over ([`successor`]), when its process has ended
-//! ([`hurry`]), and when a member starts ([`advance`]).
+//! Chooses the next leader for a leadership transfer ([`successor`]), and shortens the election
+//! timeout when the leader's process has exited ([`hurry`]) or a member starts ([`advance`]).
 //!
-//! raft waits for an election timeout because a leader that is silent may only be slow. But the
-//! system that a process ran on refuses connections as soon as it has ended.
+//! raft waits for an election timeout because a silent leader may only be slow. But when a process
+//! has exited, its operating system refuses connections at once.
 
 use raft::{Raft, StateRole};
 
@@ -10,8 +10,8 @@ use super::followers::Followers;
 use super::log::Log;
 use kat_proto::ids::MemberId;
 
-/// The fewest ticks without a message of a leader before a voter campaigns. A leader that lives
-/// sends a heartbeat with each of its ticks.
+/// The minimum number of ticks without a message from the leader before a voter campaigns. A live
+/// leader sends a heartbeat at every tick.
 const SILENT_TICKS: usize = 2;
 
 /// Counts most of an election timeout as passed, for a member that has just started. If the
@@ -20,11 +20,11 @@ pub(super) fn advance(raft: &mut Raft<Log>) {
     raft.election_elapsed = raft.election_timeout().saturating_sub(SILENT_TICKS);
 }
 
-/// Ends the election timeout early if `gone` led, and returns whether it did.
+/// Ends the election timeout early if `gone` was the leader, and returns whether it was.
 ///
-/// - As a rule the voters campaign one after the other, so that none takes votes from another.
-///   One that has drawn a short timeout campaigns sooner, with its next tick at the earliest.
-/// - If the leader lives after all, the timeout begins anew with its next heartbeat.
+/// - Normally the voters campaign one after the other, to avoid a split vote. A voter with a short
+///   randomized timeout campaigns sooner, at its next tick at the earliest.
+/// - If the leader is alive after all, its next heartbeat resets the timeout.
 pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     if raft.leader_id != gone.0 || raft.state == StateRole::Leader {
         return false;
@@ -32,15 +32,16 @@ pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     let voters = raft.prs().conf().voters().ids();
     let before = voters.iter().filter(|id| *id < raft.id && *id != gone.0).count();
     let due = raft.randomized_election_timeout().saturating_sub(SILENT_TICKS + before);
-    // Before this time is over, a follower votes for no other member.
+    // Until the minimum election timeout has elapsed, a follower refuses to vote.
     raft.election_elapsed = due.max(raft.election_timeout()).max(raft.election_elapsed);
     true
 }
 
-/// The voter that can lead next without a delay: of those that answer and are well, the one that
-/// has most of the log. `None` where this member does not lead.
+/// Returns the best target for a leadership transfer: a responding voter, preferably a healthy one,
+/// with the highest match index. `None` unless this member is the leader.
 ///
-/// A member that was stopped a moment ago has answered, too, and may have the whole log.
+/// Reachability and health rank first, because a member that stopped a moment ago has also
+/// responded recently, and may have the whole log.
 pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<MemberId> {
     if raft.state != StateRole::Leader {
         return None;
@@ -48,12 +49,12 @@ pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<Membe
     answering_voters(raft, followers).pop().map(MemberId)
 }
 
-/// The other voters that answer a leader and are well. The best successor is the last.
+/// Returns the other voters that respond to this leader and are healthy, the best successor last.
 pub(super) fn well_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
     answering_voters(raft, followers).into_iter().filter(|id| followers.is_well(*id)).collect()
 }
 
-/// The other voters that answer a leader. The best successor is the last.
+/// Returns the other voters that respond to this leader, the best successor last.
 fn answering_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
     let voters = raft.prs().conf().voters();
     let able = raft.prs().iter().filter(|(id, progress)| {

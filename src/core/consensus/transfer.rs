@@ -1,4 +1,4 @@
-//! Fills a new log with the entries of stock etcd, and reads a log for the way back.
+//! Imports the entries of stock etcd into a new log, and exports a log for a return to etcd.
 
 use std::ops::ControlFlow;
 
@@ -11,24 +11,24 @@ use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::peer;
 
-/// The bytes of entries that go to the engine at once.
+/// The bytes of entries that an import writes to the engine in one batch.
 const BATCH_BYTES: usize = 2 << 20;
 
-/// The row that says that this member may not go back to etcd.
+/// The key of the row which records that this member may not go back to etcd.
 const NO_WAY_BACK: &[u8] = b"no_way_back";
 
 /// Returns the data of an entry as the store gets it.
 ///
 /// # Errors
-/// raft cannot take the entry.
+/// The entry is malformed, or has an unknown type.
 pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
     Ok(Committed::from_raft(codec::entry_to_raft(entry)?).data)
 }
 
-/// Writes a new log, whose entries follow `cut`, and waits for the disk.
+/// Writes and syncs a new log, whose entries follow the index and term in `cut`.
 ///
 /// # Errors
-/// The first one of `entries`. The engine holds no log then.
+/// The first error that `entries` yields. The engine then holds no log.
 pub(crate) fn import<E>(
     engine: &dyn Engine,
     identity: Identity,
@@ -55,7 +55,7 @@ pub(crate) fn import<E>(
 /// Visits all entries after an index, committed or not, and returns term, vote and commit index.
 ///
 /// # Errors
-/// The first one of `visit`, or a row that is missing or cannot be read.
+/// The first error that `visit` returns, or a row that is missing or cannot be read.
 pub(crate) fn export<E: From<Damaged>>(
     engine: &dyn Engine,
     after: LogIndex,
@@ -81,14 +81,14 @@ pub(crate) fn export<E: From<Damaged>>(
     Ok(hard_state)
 }
 
-/// Records that this member may not go back to etcd, and waits for the disk.
+/// Records durably that this member may not go back to etcd.
 pub(crate) fn close_way_back(engine: &dyn Engine) {
     let mut batch = Batch::default();
     batch.put(META, NO_WAY_BACK, &[]);
     engine.write_synced(batch);
 }
 
-/// Tells whether [`close_way_back`] was called.
+/// Whether [`close_way_back`] has recorded that this member may not go back to etcd.
 pub(crate) fn is_way_back_closed(engine: &dyn Engine) -> bool {
     engine.get(META, NO_WAY_BACK).is_some()
 }

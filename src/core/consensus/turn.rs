@@ -1,4 +1,4 @@
-//! [`Turn`] and [`Role`]: what raft leaves to do, and what state it is in.
+//! [`Turn`] and [`Role`]: raft's output after a batch of inputs, and its current state.
 
 use raft::{Raft, StateRole};
 
@@ -9,7 +9,7 @@ use super::write::LogWrite;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// The answer to a read: everything acknowledged before it was asked for is at or
+/// The result of a ReadIndex request. Every write that was acknowledged before the request is at or
 /// below `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReady {
@@ -19,8 +19,8 @@ pub struct ReadReady {
     pub index: LogIndex,
 }
 
-/// The member and the boot that asked, and the number of the round; `None` if the name is
-/// not one of ours.
+/// Parses a ReadIndex context into `((member id, boot number), round)`; `None` if the context is
+/// not in kat's format.
 pub(super) fn parse_round(context: &[u8]) -> Option<((u64, u64), u64)> {
     let (words, rest) = context.as_chunks::<8>();
     if words.len() != 3 || !rest.is_empty() {
@@ -30,23 +30,23 @@ pub(super) fn parse_round(context: &[u8]) -> Option<((u64, u64), u64)> {
     Some(((member, boot), round))
 }
 
-/// What there is to do after a batch of inputs.
+/// raft's output after a batch of inputs: the work that the caller has to do.
 #[derive(Debug, Default)]
 pub struct Turn {
-    /// May leave at once.
+    /// Messages that may be sent at once, without waiting for a write.
     pub messages: Vec<peer::Message>,
-    /// To the log's disk, in this order.
+    /// Writes for the log on disk, in order.
     pub writes: Vec<LogWrite>,
-    /// To the store, in this order.
+    /// Committed entries for the store to apply, in order.
     pub committed: Vec<Committed>,
-    /// Reads whose index is known.
+    /// The results of ReadIndex requests.
     pub reads: Vec<ReadReady>,
     /// Entries to read from the log's disk, for [`super::Core::on_fetched`].
     pub fetches: Vec<Fetch>,
 }
 
 impl Turn {
-    /// Adds what there is to do after it.
+    /// Appends the output of a later turn.
     pub fn append(&mut self, mut next: Turn) {
         self.messages.append(&mut next.messages);
         self.writes.append(&mut next.writes);
@@ -59,22 +59,22 @@ impl Turn {
 /// The raft state of this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// The term it is in.
+    /// The current raft term.
     pub term: Term,
-    /// The raft leader that it knows.
+    /// The leader that this member knows of, if any.
     pub leader: Option<MemberId>,
-    /// Whether that is itself.
+    /// Whether this member is the leader.
     pub is_leader: bool,
-    /// Whether it leads and has committed an entry of its own term.
+    /// Whether this member is the leader and has committed an entry of its own term.
     pub commits_own_term: bool,
-    /// What it knows to be committed.
+    /// The commit index that this member knows.
     pub commit: LogIndex,
-    /// The last entry of its log.
+    /// The index of the last entry in this member's log.
     pub last: LogIndex,
 }
 
 impl Role {
-    /// What a raft node says about itself.
+    /// Reads the current state of a raft node.
     pub(super) fn of(raft: &Raft<Log>) -> Role {
         let is_leader = raft.state == StateRole::Leader;
         Role {

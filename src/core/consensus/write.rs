@@ -9,15 +9,15 @@ use super::rows::{ENTRIES, GENERATION_ROW, META, pair, size};
 use crate::engine::{Batch, Engine};
 use kat_proto::kat::peer;
 
-/// What a write takes in memory with its acknowledgement, its entries aside.
+/// The memory, in bytes, of a queued log write and its acknowledgement, without its entries.
 const WRITE_OVERHEAD: usize = 1 << 10;
 
-/// What one ready of raft leaves for the disk.
+/// The changes to the log on disk that one raft `Ready` requires.
 #[derive(Debug, Default)]
 pub struct LogWrite {
     pub(super) number: u64,
     pub(super) entries: Vec<Entry>,
-    /// Rows from the first of `entries` upwards are replaced.
+    /// Whether `entries` overwrite the log from their first index on.
     pub(super) replaces: bool,
     pub(super) hard_state: Option<HardState>,
     pub(super) cut: Option<(u64, u64)>,
@@ -29,44 +29,43 @@ pub struct LogWrite {
     pub(super) messages: Vec<peer::Message>,
 }
 
-/// A snapshot in place of the log.
+/// A snapshot that replaces the whole log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Restore {
-    /// Index and term of the last entry that it holds.
+    /// The index and term of the last entry that the snapshot covers.
     pub(super) place: (u64, u64),
-    /// The generation of the state engine that holds it durably.
+    /// The generation of the state engine that holds the snapshot durably.
     pub(super) generation: u64,
 }
 
 impl LogWrite {
-    /// The bytes that the entries take, for the writer's budget.
+    /// Returns the bytes of this write's entries, which the writer uses to size its batches.
     pub fn bytes(&self) -> usize {
         self.entries.iter().map(size).sum()
     }
 
-    /// The memory that it takes while it waits for the disk.
+    /// Returns the memory, in bytes, that this write uses while it is queued.
     pub fn weight(&self) -> usize {
         self.bytes() + WRITE_OVERHEAD
     }
 }
 
-/// What the disk now holds, to be told to the core.
+/// The result of writing a batch to the log, to be passed to `Core::on_persisted`.
 #[derive(Debug, Default)]
 pub struct Persisted {
     pub(super) number: u64,
     pub(super) last: Option<(u64, u64)>,
-    /// What may leave now that the writes are on disk.
+    /// Messages that waited for these writes, and may be sent now.
     pub messages: Vec<peer::Message>,
-    /// The sum of [`LogWrite::weight`].
+    /// The total [`LogWrite::weight`] of the writes, in bytes.
     pub weight: usize,
-    /// Whether the disk was waited for.
+    /// Whether the batch was synced to disk.
     pub synced: bool,
-    /// Whether a snapshot took the place of the log: the store must follow.
+    /// Whether a snapshot has replaced the log, so that the store must now switch to that snapshot.
     pub is_restored: bool,
 }
 
-/// Writes everything in one batch and waits for the disk once, if any of it
-/// must be durable.
+/// Writes all `writes` to the log in one batch, with one sync if any of them must be durable.
 pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
     let mut batch = Batch::default();
     let mut persisted = Persisted::default();
@@ -79,8 +78,8 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
         persisted.messages.extend(write.messages);
         hard_state = write.hard_state.or(hard_state);
         if let Some(Restore { place, generation }) = write.restore {
-            // In one batch: after a crash there is the old log with the old state, or
-            // none with the new one.
+            // One batch, so that a crash leaves either the old log with the old store, or an empty
+            // log with the new store.
             batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
             batch.put(META, b"cut", &pair(place.0, place.1));
             batch.put(META, GENERATION_ROW, &generation.to_be_bytes());
@@ -120,7 +119,8 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
     persisted
 }
 
-/// Whether a message promises what a restart must not forget: a vote, or entries.
+/// Whether a message must wait for the log write, because it reports a vote or entries that a
+/// restart must not lose.
 pub(super) fn waits_for_disk(message: &peer::Message) -> bool {
     use peer::MessageType::{
         MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse,
