@@ -1,8 +1,8 @@
 //! [`Witness`]: compares the history of a stale store with that of a newer one, without a snapshot.
 //!
-//! A compaction removes the writes of old revisions, but not the keys that they have left. So two
-//! stores share a history if they agree on the older one's last write, and on all keys that the
-//! newer one still has from the revisions before it.
+//! A compaction removes the writes of old revisions, but not the keys that those writes have left.
+//! So two stores share a history if they agree on the older store's last write, and on all keys
+//! that the newer store still has from earlier revisions.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +17,16 @@ use crate::store::Reader;
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
-/// The number of revisions whose keys are compared.
+/// The number of most recent revisions whose keys are compared.
 const WINDOW: i64 = 1000;
 
-/// What a store still has of the writes up to a revision.
+/// Checksums of what a store still has of the writes up to a revision. Comparing the witnesses of
+/// two stores shows whether they share a history.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Witness {
-    /// The checksum of that revision's writes, unless a compaction may have removed some.
+    /// The checksum of the witnessed revision's writes; `None` if some may have been compacted.
     writes: Option<u32>,
-    /// The revision and the checksum of each key that the last revisions have left.
+    /// The modification revision and checksum of each key that the last `WINDOW` revisions wrote.
     keys: BTreeSet<(i64, u32)>,
 }
 
@@ -60,8 +61,8 @@ impl Witness {
         Some(Witness { writes: writes(reader, revision).map(|it| it.iter().fold(0, add)), keys })
     }
 
-    /// Tells whether a newer store continues this one, which ends at `revision`; `None` if a
-    /// compaction has removed the evidence.
+    /// Returns whether the store of `newer` continues this witness's store, which ends at
+    /// `revision`; `None` if a compaction has removed the evidence.
     fn is_continued_by(&self, newer: &Witness, revision: i64) -> Option<bool> {
         if !newer.keys.is_subset(&self.keys) {
             return Some(false);
@@ -72,14 +73,15 @@ impl Witness {
 }
 
 impl Replica {
-    /// Returns what the store has of the writes up to a revision. This blocks.
+    /// Returns checksums of what the store still has of the writes up to `revision`; `None` if the
+    /// store cannot be read. This blocks.
     #[doc(hidden)]
     pub fn witness(&self, revision: i64) -> Option<Witness> {
         self.read_whole(|reader| Witness::of(reader, revision.max(1))).ok().flatten()
     }
 
-    /// Tells whether the witnesses of members that are ahead show that they continue this store,
-    /// which ends at `revision`. A contradiction is recorded as a fork. This blocks.
+    /// Returns whether the witnesses from members that are ahead show that their stores continue
+    /// this store, which ends at `revision`. A contradiction is recorded as a fork. This blocks.
     #[doc(hidden)]
     pub fn is_continued_by(&self, newer: &[Witness], revision: i64) -> bool {
         let Some(own) = self.witness(revision) else { return false };

@@ -24,51 +24,49 @@ use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
 use kat_proto::ids::Revision;
 
-/// Bytes of committed entries that wait for the applier. Beyond, a raft leader
-/// refuses proposals as too many requests, and a follower drops appends, which
-/// its raft leader sends again.
+/// The maximum bytes of committed entries that wait for the applier. Above it, a leader refuses
+/// proposals with "too many requests", and a follower drops appends, which its leader resends.
 pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of applied entries behind which the state is flushed: a sixty-fourth of
-/// the store, within bounds. It is what a crash makes a restart replay, what the
-/// log keeps although the store has it, and what is in memory until it is
-/// written; but each flush makes a file, and a large store should not consist of
-/// small ones.
+/// The store is flushed after applying entries of 1/64 of its size, but at least this many bytes
+/// and at most `UNFLUSHED_BYTES_MAX`. Unflushed entries cost replay time after a crash, space in
+/// the log, and memory. But each flush creates a file, and a large store should not consist of
+/// small files.
 const UNFLUSHED_BYTES_MIN: usize = 2 << 20;
 const UNFLUSHED_BYTES_MAX: usize = 12 << 20;
-/// The lower bound with memory and disk to spare. A flush takes several syncs, which delay those of
-/// the log, and the log frees no less than a segment.
+/// The minimum bytes of entries between two flushes when there is memory and disk space to spare. A
+/// flush needs several syncs, which delay the log's syncs, and the log frees only whole segments.
 const UNFLUSHED_BYTES_USUAL: usize = 8 << 20;
 
-/// The only owner of the store.
+/// Applies committed entries to the store, which it alone owns.
 pub struct Applier {
     store: Store,
     operations: Operations,
     slow_after: Duration,
     shared: Arc<Shared>,
     compactor: Compactor,
-    /// The connection that asked for the last compaction.
+    /// The meter of the connection that requested the last compaction, which pays for the purge.
     purge_meter: Meter,
-    /// The work of each command of the last entry.
+    /// The cost of each command in the last applied entry.
     costs: Vec<Cost>,
-    /// Bytes and number of the entries since the last flush.
+    /// The bytes and the number of the entries that were applied since the last flush.
     unflushed: usize,
     unflushed_entries: u64,
-    /// Entries behind which the state is flushed, however small they are: the log is cut
-    /// only behind a flush.
+    /// The number of entries after which the store is flushed, however small they are: the log can
+    /// be truncated only after a flush.
     flush_after: u64,
 }
 
-/// What an entry takes in the queue, its bytes aside.
+/// The memory, in bytes, that a queued entry uses in addition to its data.
 const ENTRY_OVERHEAD: usize = 64;
 
-/// The weight of an entry on its way through the applier.
+/// Returns the memory, in bytes, that a committed entry counts for in the applier's backlog.
 pub(super) fn weight(entry: &Committed) -> usize {
     entry.data.len() + ENTRY_OVERHEAD
 }
 
 impl Applier {
-    /// The applier of a member.
+    /// Creates the applier, which takes ownership of the store.
     pub(super) fn new(store: Store, shared: Arc<Shared>, options: &Options) -> Applier {
         let compactor = Compactor::new(&shared.reader, options.compaction_pause);
         let operations = Operations::new(&shared.counters);
@@ -86,11 +84,11 @@ impl Applier {
         }
     }
 
-    /// Puts the store of another member in the place of this one.
+    /// Replaces the store with a snapshot from another member.
     ///
-    /// - Calls that wait for an entry which that store holds learn nothing of it: they
-    ///   time out, and callers see that the outcome is unknown.
-    /// - Users have to log in again: that store does not say which tokens were revoked.
+    /// - Calls that wait for an entry in the snapshot get no result: they time out, so their
+    ///   clients see that the outcome is unknown.
+    /// - Users must log in again, because the snapshot does not say which tokens were revoked.
     pub fn replace(&mut self, restored: Restored) {
         let Restored { store, generation, index, term } = restored;
         self.shared.tokens.on_applied(vec![TokenChange::Cleared], self.shared.now());
@@ -100,9 +98,9 @@ impl Applier {
         shared.generation.store(generation, Ordering::SeqCst);
         shared.lessor.replace(reader.leases());
         self.compactor.replace(reader);
-        // Due at once: the flusher removes the files of the old store, which may fill the disk.
+        // A flush is due at once: the flusher removes the old store, which may fill the disk.
         (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
-        // Not that rights were reduced is known, only that they may have been.
+        // The snapshot may have reduced the permissions of any user.
         shared.journal.clear();
         shared.watchers.recheck(&[Reduced::OfAll]);
         shared.progress.on_applied(index, term);
@@ -112,8 +110,8 @@ impl Applier {
         tracing::info!(%index, %term, "applied snapshot");
     }
 
-    /// Applies entries in order, completes the waiters, publishes events. Entries that a
-    /// snapshot has brought are passed over.
+    /// Applies entries in order, completes the waiting calls, and publishes watch events. Entries
+    /// that a snapshot already covers are skipped.
     pub fn turn(&mut self, entries: Vec<Committed>) {
         let format = self.shared.reader.format();
         for entry in entries {
@@ -130,13 +128,13 @@ impl Applier {
         }
     }
 
-    /// A slice of background compaction, if one is due. Returns how long to wait for the next,
-    /// if there is one.
+    /// Purges one slice of compacted rows, if a slice is due. Returns the time until the next
+    /// slice; `None` if there is nothing left to purge.
     pub fn maybe_purge(&mut self) -> Option<Duration> {
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
             if self.shared.reader.free_bytes() < SPARE_BYTES {
-                // The flusher gives the space back.
+                // Request a flush, which frees the disk space of the purged rows.
                 self.unflushed_entries = self.flush_after.max(1);
             }
         }
@@ -151,13 +149,13 @@ impl Applier {
         self.compactor.patience(self.shared.now())
     }
 
-    /// Whether a slice of compaction or a flush is due.
+    /// Whether a purge of compacted rows or a flush is due.
     pub(super) fn has_chores(&self) -> bool {
         self.compactor.is_due(self.shared.now()) || self.is_flush_due()
     }
 
-    /// Whether so much was applied that the state should be flushed; says so
-    /// once.
+    /// Returns whether enough was applied that the store should be flushed, and if so resets the
+    /// counts of unflushed entries.
     pub(super) fn take_flush_due(&mut self) -> bool {
         let is_due = self.is_flush_due();
         if is_due {
@@ -214,8 +212,7 @@ impl Applier {
             shared.watchers.recheck(&applied.reduced);
         }
         if entry.change.is_some() {
-            // Before the applied index moves: raft must know of the change by
-            // then.
+            // Before the applied index advances: raft must know of the change by then.
             let is_done = applied.membership.is_some();
             shared.inbox.push(Input::Changed(entry.index, is_done));
         }
@@ -225,13 +222,13 @@ impl Applier {
         let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)))
             && shared.lessor.leads();
         if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
-            // A member that leads since this term may now keep the clock of leases; a leader may
-            // end the next ones.
+            // Wake the driver: a new leader may now start timing leases, and a leader that has
+            // expired leases may expire the next ones.
             shared.inbox.wake();
         }
         if !applied.changes.is_empty() {
-            // Before the writer is answered: clients may cancel their watch then, and
-            // expect to have received the event, although etcd does not guarantee it.
+            // Before the write is answered: clients may then cancel their watch, and expect to have
+            // received the event, although etcd does not guarantee that.
             shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
         }
         if !applied.answers.is_empty() {
@@ -244,7 +241,7 @@ impl Applier {
         }
     }
 
-    /// Charges the work since the last entry to the callers of this one.
+    /// Charges the CPU time since the previous entry to the connections that proposed this entry.
     fn charge(&mut self, answers: &[Answer]) {
         let shared = &self.shared;
         if answers.iter().any(is_compaction) {
@@ -308,7 +305,7 @@ impl Applier {
         }
         counters.puts.inc_by(puts);
         counters.put_bytes.inc_by(bytes as u64);
-        // Keys that no command deleted went with their leases.
+        // Keys that no command wrote or deleted were deleted with their leases.
         let written: u64 = self.costs.iter().map(|cost| cost.writes as u64).sum();
         let with_leases = written.saturating_sub(puts + deleted);
         counters.deletes.inc_by(with_leases);
@@ -317,7 +314,7 @@ impl Applier {
             match change {
                 LeaseChange::Granted(_, ttl) => {
                     counters.leases_granted.inc();
-                    // No lease lives for longer than a float can tell.
+                    // A float can represent every TTL.
                     counters
                         .lease_ttls
                         .observe(Duration::from_secs(ttl.unsigned_abs()).as_secs_f64());
@@ -333,13 +330,14 @@ fn is_compaction(answer: &Answer) -> bool {
     matches!(answer.outcome, Ok(Reply::Compact(_)))
 }
 
-/// What a txn did, as etcd counts it: a txn is one that did more than one thing.
+/// The numbers of operations that a txn has run, for the metrics. As in etcd, only a txn with more
+/// than one operation counts as a txn.
 #[derive(Default)]
 struct Done {
     ranges: u64,
     deletes: u64,
     puts: u64,
-    /// Keys that the deletions found.
+    /// The number of keys that were deleted.
     deleted: u64,
 }
 

@@ -5,13 +5,13 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use kat_proto::etcdserverpb::Member;
 
-/// The precondition of a change: a predicate on the member list. The driver runs it, so it must
-/// not block.
+/// The precondition of a membership change: a predicate on the member list. The driver runs the
+/// predicate, so it must not block.
 pub(super) struct ChangeCheck(pub(super) Box<Predicate>);
 
 type Predicate = dyn Fn(&[Member]) -> bool + Send + Sync;
 
-// `Proposal` was released with both traits, and a check changes nothing.
+// The public `Proposal` must keep both auto traits, and a check mutates nothing.
 impl UnwindSafe for ChangeCheck {}
 impl RefUnwindSafe for ChangeCheck {}
 

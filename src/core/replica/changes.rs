@@ -1,15 +1,15 @@
-//! [`Changes`]: changes of the cluster's members on their way into the log.
+//! [`Changes`]: the queue of membership changes that wait to be proposed.
 //!
-//! raft makes one change at a time, and turns any other that a leader is given meanwhile
-//! into an empty entry, whose caller would wait for ever. So changes wait here, on the
-//! raft leader, also those that other members have passed on. A member that passes one on
-//! does so again when the raft leader changes or nothing comes of it: the store refuses a
-//! change that was made before, and the first answer is the one that counts.
+//! raft allows one pending change, and turns any further change into an empty entry, whose caller
+//! would wait forever. So changes wait here, on the leader, including those that other members have
+//! forwarded. A member forwards its change again when the leader changes or the attempt times out:
+//! the store rejects a change that was already made, and only the first result counts.
 //!
-//! A change may have a [`ChangeCheck`], such as the quorum check. The caller's member runs it
-//! before each attempt, and sends the applied index of that moment with the change. The leader
-//! drops the attempt if the log has another change after that index. The caller's member sees that
-//! change too, and checks again. So a change applies to exactly the members that it was checked on.
+//! A change may have a [`ChangeCheck`], such as the quorum check. The caller's member runs the
+//! check before each attempt, and sends its applied index with the change. The leader drops the
+//! attempt if the log has another change after that index. The caller's member sees that other
+//! change too, and checks again. So a change applies to exactly the member list on which it was
+//! checked.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,57 +22,58 @@ use crate::consensus::{Change, Committed, Core, Role};
 use crate::store::{GRANTS_FORMAT, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 
-/// Changes of other members' callers that wait here; one beyond is dropped, and its
-/// member passes it on again.
+/// The queue length at which forwarded membership changes are dropped. The member that forwarded a
+/// dropped change repeats it.
 const FORWARDED_MAX: usize = 256;
-/// How long the log may take for a change before it is proposed again.
+/// How long a proposed membership change may stay uncommitted before it is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The time between the end of a member's leadership and its removal. The member still has to pass
-/// on the proposals that followers sent to it, and the removal closes its connections.
+/// The delay between the end of a member's leadership and its removal. The member still has to
+/// forward the proposals that followers sent to it, and the removal closes its connections.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 
-/// Changes that wait, the first of them perhaps proposed.
+/// The queue of membership changes. Only the first change may have been proposed.
 #[derive(Default)]
 pub(super) struct Changes {
     waiting: VecDeque<Waiting>,
-    /// The term and the index of the entry that ends a migration.
+    /// The term and index of the proposed entry that finishes a migration, until it is applied.
     finishing: Option<(Term, LogIndex)>,
     /// The last committed entry that the driver has seen.
     committed: LogIndex,
     /// An index after which no committed entry adds, removes or promotes a member.
     last_change: LogIndex,
-    /// The last other leader, and the time of this member's first commit after it.
+    /// The last other member that was the leader, and the time when this member succeeded it by
+    /// committing an entry of its own term.
     other_leader: Option<(MemberId, Duration)>,
 }
 
 struct Waiting {
-    /// What raft has to know; `None` for a change of URLs, which is made once.
+    /// The change for raft; `None` for an update of peer URLs, which is proposed only once.
     change: Option<Change>,
-    /// What the store carries out.
+    /// The encoded command that the store applies.
     entry: Vec<u8>,
-    /// The caller on this member; `None` if it is on another one.
+    /// The proposal number of the caller on this member; `None` for a forwarded change.
     count: Option<u64>,
     check: Option<ChangeCheck>,
-    /// The last attempt of the caller's member.
+    /// The last attempt by the caller's member to propose this change.
     attempt: Option<Attempt>,
     /// Whether an attempt may take effect although another change came first: it went to a leader
     /// that may run etcd or kat 0.5.0, or it may be in a snapshot.
     is_in_doubt: bool,
 }
 
-/// One proposal of a change.
+/// One attempt to propose a membership change.
 #[derive(Clone, Copy)]
 struct Attempt {
-    /// The log index at which the change was checked.
+    /// The applied index at which the change's precondition was checked.
     checked_at: LogIndex,
-    /// The term of the proposal; unknown for a forwarded one.
+    /// The term in which the change was proposed; `None` for a forwarded change.
     term: Option<Term>,
-    /// The time at which it counts as lost.
+    /// The time at which the attempt counts as lost.
     deadline: Duration,
 }
 
 impl Changes {
-    /// Takes the change of a caller on this member.
+    /// Queues the membership change of a caller on this member.
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
         let (count, check) = (Some(proposal.count), proposal.check.take());
         let entry = proposal.into_entry();
@@ -86,8 +87,8 @@ impl Changes {
         });
     }
 
-    /// Proposes the end of a migration, if this member leads these members and no change of them
-    /// is pending. Further changes wait until it is applied.
+    /// Proposes the entry that finishes a migration, if this member is the leader, the membership
+    /// still equals `members`, and no change is pending. Later changes wait until it is applied.
     pub(super) fn finish(
         &mut self,
         members: &Membership,
@@ -107,7 +108,7 @@ impl Changes {
         }
     }
 
-    /// Takes the change that another member has passed on.
+    /// Queues a membership change that another member has forwarded.
     pub(super) fn push_forwarded(
         &mut self,
         change: Change,
@@ -131,7 +132,7 @@ impl Changes {
         }
     }
 
-    /// Notes the changes among newly committed entries. The applier answers their callers.
+    /// Removes newly committed changes from the queue. The applier answers their callers.
     pub(super) fn on_committed(&mut self, entries: &[Committed]) {
         for entry in entries {
             self.skip_to(LogIndex(entry.index.0 - 1));
@@ -144,7 +145,8 @@ impl Changes {
         }
     }
 
-    /// Counts unseen entries as changes: those before a restart, and those in a snapshot.
+    /// Assumes that unseen entries up to `index` changed the membership. Those are the entries from
+    /// before a restart, or in a snapshot.
     fn skip_to(&mut self, index: LogIndex) {
         if self.committed < index {
             (self.committed, self.last_change) = (index, index);
@@ -152,7 +154,7 @@ impl Changes {
         }
     }
 
-    /// Proposes the first change, if none is under way.
+    /// Proposes the first queued change, unless another change is in progress.
     pub(super) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
         let role = core.role();
         if let Some(leader) = role.leader.filter(|_| !role.is_leader) {
@@ -205,7 +207,7 @@ impl Changes {
                 shared.counters.proposals_failed.inc();
                 shared.pending.fail(&[count], Unavailable::Overloaded);
             }
-            // One that is not repeated needs no place here.
+            // A change that will not be retried leaves the queue.
             if next.count.is_none() || next.change.is_none() || !is_taken {
                 self.waiting.pop_front();
             }
@@ -213,7 +215,7 @@ impl Changes {
         }
     }
 
-    /// Forgets the changes whose callers have gone, and forwarded ones with an outdated check.
+    /// Drops the changes whose callers have gone, and forwarded changes with an outdated check.
     fn forget_outdated(&mut self, shared: &Shared, now: Duration) {
         let is_current = |it: Attempt| self.last_change <= it.checked_at && now < it.deadline;
         self.waiting.retain(|waiting| match (waiting.count, waiting.change) {
@@ -224,10 +226,11 @@ impl Changes {
     }
 }
 
-/// A raft leader does not remove itself: it hands leadership over, and the next leader
-/// removes it. Otherwise the last of the others might never learn that the removal was
-/// committed, and wait for the vote of a member that is gone. Returns whether the change
-/// has to wait for that.
+/// Starts a leadership transfer if this leader is about to remove itself. Returns whether the
+/// removal must wait for the next leader.
+///
+/// If a leader removed itself, the last other member might never learn that the removal was
+/// committed, and wait for the vote of a member that is gone.
 fn hands_over(core: &mut Core, role: Role) -> bool {
     if !role.is_leader || core.is_sole_voter() {
         return false;

@@ -6,27 +6,27 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
 
-/// A clock that never goes back; zero is some moment before its first use.
+/// A monotonic clock, whose zero is some moment before its first use.
 pub trait Clock: Send + Sync {
-    /// The time.
+    /// Returns the monotonic time.
     fn now(&self) -> Duration;
 
-    /// The time of day, since 1970. It may jump.
+    /// Returns the wall-clock time since the Unix epoch, which may jump.
     #[doc(hidden)]
     fn time(&self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
-    /// Returns after so much time.
+    /// Returns a future that completes after `time`.
     #[doc(hidden)]
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        // A timeout must also end work that uses up the budget of its task.
+        // A timeout must also fire when the work has used up its task's tokio coop budget.
         Box::pin(tokio::task::unconstrained(tokio::time::sleep(time)))
     }
 }
 
 impl dyn Clock + '_ {
-    /// Waits for work for a limited time. Work that is ready at once costs no timer.
+    /// Awaits `work` for at most `limit`; `None` on a timeout. Ready work costs no timer.
     #[doc(hidden)]
     pub async fn timeout<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
@@ -37,7 +37,8 @@ impl dyn Clock + '_ {
     }
 }
 
-/// The machine's own, suspend included. Leases leave pauses out (`leases/time.rs`).
+/// The system's boot-time clock, which also counts a suspend. Lease timing leaves such pauses out
+/// (`leases/time.rs`).
 #[derive(Debug, Default)]
 pub struct SystemClock;
 
@@ -50,10 +51,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// The clock of raft, and how long a caller waits.
+/// raft's heartbeat interval and election timeout, and the timeout of requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Timings {
-    /// One tick, and the time between two heartbeats.
+    /// The length of one raft tick, which is also the heartbeat interval.
     pub heartbeat: Duration,
     /// Ticks without a leader before a member campaigns.
     pub election_ticks: usize,
@@ -68,13 +69,13 @@ impl Timings {
     }
 }
 
-/// The processor time of this thread, in nanoseconds: for the load only.
+/// Returns the CPU time of this thread in nanoseconds. Used only to measure the load of clients.
 pub(super) fn thread_nanos() -> u64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
 }
 
-/// The time of day, in seconds since 1970: for metrics only.
+/// Returns the wall-clock time in seconds since the Unix epoch. Used only for metrics.
 pub(super) fn unix_seconds() -> i64 {
     clock_gettime(ClockId::Realtime).tv_sec
 }

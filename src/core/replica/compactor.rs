@@ -1,5 +1,5 @@
-//! [`Compactor`]: removes compacted rows, a slice at a time between the applier's
-//! turns, so that nothing waits longer than for a slice.
+//! [`Compactor`]: purges compacted rows one slice at a time, between the applier's turns, so that
+//! no entry waits for longer than one slice.
 
 use std::time::Duration;
 
@@ -7,28 +7,28 @@ use super::clock::unix_seconds;
 use super::shared::Shared;
 use crate::store::{Purged, Reader, Store};
 
-/// The pause behind each slice when there is nothing to apply: purging takes a
-/// fraction of one core, whatever there is to purge.
+/// The pause after each purged slice when there is nothing to apply. It limits purging to a
+/// fraction of one core, however many rows there are.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The pause before a full store purges the rows that were left for lists. A list that has read
-/// nothing in that time loses them.
+/// The delay before a full store purges the compacted rows that it has kept for lists in progress.
+/// A list that has read nothing during the delay loses those rows.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
 
-/// Whether there is something to purge.
+/// Schedules the purge of compacted rows, one slice at a time.
 pub(super) struct Compactor {
     is_behind: bool,
-    /// When the compaction took effect that is purged.
+    /// The time at which the compaction that is being purged took effect.
     began: Option<Duration>,
-    /// The pause that the operator wants behind each slice, whatever there is to apply.
+    /// The configured pause after each slice, which holds even while entries are applied.
     pause: Option<Duration>,
     /// When the next slice may be purged.
     due: Duration,
-    /// When to look at the rows that the last purge has left.
+    /// When to check again for rows that the last purge has kept for lists in progress.
     repeat_at: Option<Duration>,
 }
 
 impl Compactor {
-    /// Goes on where the last run of the member left off.
+    /// Creates a compactor that resumes any purge from before the restart.
     pub(super) fn new(reader: &Reader, pause: Option<Duration>) -> Compactor {
         let is_behind = reader.purged_revision() != reader.compact_revision();
         Compactor {
@@ -40,12 +40,12 @@ impl Compactor {
         }
     }
 
-    /// Goes on with another store.
+    /// Resets the compactor for the store that a snapshot has installed.
     pub(super) fn replace(&mut self, reader: &Reader) {
         *self = Compactor::new(reader, self.pause);
     }
 
-    /// A compaction took effect.
+    /// Records that a compaction was applied, so that its rows are purged.
     pub(super) fn on_compacted(&mut self, now: Duration) {
         self.is_behind = true;
         self.began.get_or_insert(now);
@@ -56,14 +56,13 @@ impl Compactor {
         self.is_behind && now >= self.due
     }
 
-    /// How long to wait for the next slice if nothing else is to be done; `None` if there is
-    /// none.
+    /// Returns how long an idle applier waits before the next slice; `None` if no purge is pending.
     pub(super) fn patience(&self, now: Duration) -> Option<Duration> {
         let next = if self.is_behind { Some(self.due) } else { self.repeat_at };
         next.map(|next| next.saturating_sub(now).max(PAUSE))
     }
 
-    /// Purges a slice, if there is one; true if the last was purged just now.
+    /// Purges a slice, if one is due. Returns true if that slice finished the purge.
     pub(super) fn maybe_purge(&mut self, store: &mut Store, shared: &Shared) -> bool {
         let began = shared.now();
         if self.repeat_at.is_some_and(|at| at <= began) {
@@ -88,7 +87,7 @@ impl Compactor {
     }
 }
 
-/// Counts a compaction whose space has come back, and says so.
+/// Updates the metrics and logs a line for a compaction whose purge has finished.
 fn tell(purged: Purged, took: Duration, shared: &Shared) {
     let Purged { revision, rows, hash } = purged;
     let counters = &shared.counters;

@@ -1,6 +1,6 @@
-//! Encodes proposals in the form of the cluster's phase, and ends the compatible phase.
+//! Encodes proposals in etcd's or kat's entry format, and ends the compatible phase of a migration.
 //!
-//! A compatible cluster (`store/stock/`) gets one entry of etcd for each command.
+//! In the compatible phase (`store/stock/`), each command becomes one entry in etcd's format.
 
 use tokio::sync::oneshot;
 
@@ -15,11 +15,11 @@ use kat_proto::etcdserverpb::LeaseRevokeRequest;
 use kat_proto::ids::{MemberId, ProposalId};
 use kat_proto::kat::log::{ClusterVersion, Stamp};
 
-/// The likely size of a command: one allocation is enough for most.
+/// The initial buffer size for an encoded command, in bytes. Most commands fit.
 const COMMAND_BYTES: usize = 512;
 
 impl Shared {
-    /// Encodes a command. A count of 0 means that no caller waits.
+    /// Encodes a request as a proposal. `count` is the proposal number, or 0 if no caller waits.
     pub(super) fn encode(
         &self,
         count: u64,
@@ -29,7 +29,8 @@ impl Shared {
         self.encode_stamped(count, caller, request, self.journal.stamp(&*self.clock).as_ref())
     }
 
-    /// Does the same with a given stamp. An entry of etcd has no place for it.
+    /// Encodes a request as a proposal with the given time and client address. An entry in etcd's
+    /// format has no field for that stamp.
     pub(super) fn encode_stamped(
         &self,
         count: u64,
@@ -58,7 +59,7 @@ impl Shared {
         Proposal { count, command, is_etcd: false, check: None }
     }
 
-    /// Returns the entries of a command of the leader itself.
+    /// Encodes a request that the leader makes itself, such as a lease expiry, as log entries.
     pub(super) fn entries(&self, request: Request) -> Vec<Vec<u8>> {
         let entry = |caller: Caller, request| self.encode(0, &caller, request).ok();
         let proposals: Vec<_> = match request {
@@ -72,7 +73,7 @@ impl Shared {
         proposals.into_iter().map(Proposal::into_entry).collect()
     }
 
-    /// Returns the count of a command, if this boot of the member has proposed it.
+    /// Returns the proposal number in `id`, if this member has proposed it since its last start.
     pub(super) fn own_count(&self, id: ProposalId) -> Option<u64> {
         match id.member {
             MemberId(0) => self.migration.count(id.count),
@@ -82,8 +83,8 @@ impl Shared {
 }
 
 impl Replica {
-    /// Rejects a request that stock members must not get. A rejection is confirmed on the newest
-    /// state, because this member may lag.
+    /// Rejects a request that must not reach stock etcd members. A rejection is confirmed after a
+    /// linearizable read, because this member may lag.
     pub(super) async fn check_for_etcd(
         &self,
         caller: &Caller,
@@ -96,7 +97,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes all kat members apply the next entries by the rules of a release of stock etcd.
+    /// Proposes an entry that makes all kat members apply later entries by the rules of the given
+    /// release of stock etcd.
     ///
     /// # Errors
     /// The entry is not known to be committed.
@@ -122,18 +124,18 @@ impl Replica {
         self.shared().contain(|| transfer::close_way_back(&*log)).ok_or(Unavailable::Stopped)
     }
 
-    /// Tells whether this member has taken part in finishing a migration.
+    /// Whether this member has begun to finish a migration, and so may not go back to etcd.
     #[doc(hidden)]
     pub fn is_way_back_closed(&self) -> bool {
         let log = self.shared().migration.log.upgrade();
         log.is_some_and(|log| transfer::is_way_back_closed(&*log))
     }
 
-    /// Proposes the entry that ends the compatible phase and sets the cluster version. The members
-    /// must all have closed their way back.
+    /// Proposes the entry that ends the compatible phase and sets the cluster version. All members
+    /// must have recorded that they may not go back to etcd.
     ///
     /// # Errors
-    /// `LeaderChanged` if this member does not lead, or the members are others by now.
+    /// `LeaderChanged` if this member is not the leader, or the membership is no longer `members`.
     #[doc(hidden)]
     pub async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
         let outcome = self.submit_finish(members, version)?;

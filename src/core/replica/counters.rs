@@ -18,12 +18,12 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// Counters at zero.
+            /// Creates all counters and histograms at zero.
             pub(super) fn new() -> Counters {
                 Counters { $($field: $new($($argument,)* $help.trim()),)* }
             }
 
-            /// Returns the families that have a metric.
+            /// Returns the metric families that have at least one series.
             #[doc(hidden)]
             pub fn gather(&self) -> Vec<MetricFamily> {
                 let families = [$(self.$field.collect()),*].into_iter().flatten();
@@ -91,26 +91,26 @@ counters! {
 }
 
 impl Counters {
-    /// How many syncs of the log took at most so many seconds, by seconds. Each number includes
-    /// those before it, and the last one is that of all syncs.
+    /// Returns the histogram of the log's sync durations: each bucket's upper bound in seconds,
+    /// with its cumulative count. The last count is the total number of syncs.
     pub fn log_sync_times(&self) -> Vec<(f64, u64)> {
         bucket_counts(&self.log_syncs)
     }
 }
 
-/// Durations of operations. The histogram of each is looked up once.
+/// Records the apply durations of operations, and caches the histogram of each operation's name.
 pub(super) struct Operations {
     family: HistogramVec,
     known: Vec<(&'static str, [Histogram; 2])>,
 }
 
 impl Operations {
-    /// No histogram is looked up yet.
+    /// Creates a recorder with an empty cache of histograms.
     pub(super) fn new(counters: &Counters) -> Operations {
         Operations { family: counters.operations.clone(), known: Vec::new() }
     }
 
-    /// Adds the duration of an operation.
+    /// Records how long the operation `name` took to apply.
     pub(super) fn observe(&mut self, name: &'static str, is_success: bool, took: Duration) {
         let at = self.known.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
             let by = |success| self.family.with_label_values(&["v3", name, success]);

@@ -1,8 +1,8 @@
 //! [`Crash`]: stops a member after a panic in one of its threads.
 //!
-//! A disk failure is a panic, and the state in memory may be half changed after one. `kat-agent`
+//! A disk failure is a panic, and a panic may leave the state in memory half changed. `kat-agent`
 //! exits in its panic hook. A program that embeds the member keeps running, so no thread of the
-//! member may work on that state again.
+//! member may use that state again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::engine::Panic;
 
-/// The first failure of a member.
+/// Records the first panic of a member, and prevents further work after it.
 #[derive(Default)]
 pub(super) struct Crash {
     reason: OnceLock<Panic>,
@@ -19,8 +19,9 @@ pub(super) struct Crash {
 }
 
 impl Crash {
-    /// Runs work unless the member has crashed, and records a panic of it. A caller that holds a
-    /// lock keeps it until then, so the next holder finds the crash.
+    /// Runs `work` and records any panic; `None` if the member has crashed, now or earlier. A lock
+    /// that the caller holds is kept until the panic is recorded, so its next holder sees the
+    /// crash.
     pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         if self.reason.get().is_some() {
             return None;

@@ -1,8 +1,7 @@
-//! [`Driver::turn`]: takes the inputs of raft and says what to write, send and
-//! apply.
+//! [`Driver::turn`]: feeds inputs to raft, and returns what to write, send and apply.
 //!
-//! It has no thread and no disk: it takes inputs and the time, and returns an
-//! [`Outbox`]. Any thread that has an input may run a turn.
+//! The driver owns no thread and no disk: it takes inputs and the time, and returns an [`Outbox`].
+//! Any thread that has an input may run a turn.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,70 +29,70 @@ use kat_proto::kat::log::LeaseExpire;
 use kat_proto::kat::log::command::Request;
 use kat_proto::kat::{CONF_CHANGE_TAG, peer};
 
-/// What a turn leaves to do.
+/// The output of one turn of the driver: what to send, write, apply and read.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// To other members, now.
+    /// Messages to send to other members at once.
     pub messages: Vec<peer::Message>,
-    /// To the log's disk.
+    /// Writes for the raft log on disk.
     pub writes: Vec<LogWrite>,
-    /// A store that takes the place of the old one, before anything in `committed`.
+    /// A snapshot that must replace the store before any entry of `committed` is applied.
     pub restored: Option<Restored>,
-    /// To the applier.
+    /// Committed entries for the applier.
     pub committed: Vec<Committed>,
     /// Entries to read from the log's disk, without delaying the next turn.
     pub fetches: Vec<Fetch>,
-    /// The member was asked to stop, and may.
+    /// Whether the member was asked to stop, and has nothing left to wait for.
     pub stop: bool,
 }
 
-/// What may wait for the log's disk. Beyond, a follower drops appends, which its raft leader
-/// sends again. raft's own limit does not hold: each answer to a heartbeat allows one more append.
+/// The maximum bytes of pending log writes. Above it, a follower drops appends, which its leader
+/// resends. raft's own limit is not enough: each heartbeat response allows one more append.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
-/// How often a raft leader looks for leases whose time is up.
+/// How often the leader checks for expired leases.
 const EXPIRE_EVERY: Duration = Duration::from_millis(500);
-/// Leases that one entry ends. Stock etcd gets one such entry at each look, which is its own pace.
+/// The maximum number of leases that one entry expires. With stock etcd members, each check
+/// proposes only one such batch, which is etcd's own pace.
 const EXPIRE_MAX: usize = 500;
-/// Keys after which the entry that ends leases takes no further lease. All writes and
-/// linearizable reads wait while it is applied.
+/// The number of keys at which an expiry entry takes no further lease. All writes and linearizable
+/// reads wait while that entry is applied.
 const EXPIRE_KEYS_MAX: usize = 10_000;
-/// Ticks after which a proposal may be lost, with a raft leader or on its way to one.
+/// The age, in ticks, at which an unanswered proposal may be lost and may release its ticket.
 const LOST_TICKS: u32 = 3;
-/// How long a member that stops waits for what was proposed.
+/// How long a stopping member waits for its pending proposals and for a leadership transfer.
 const STOP_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Raft, its clock, and the reads and proposals of this member.
+/// Runs raft for one member: its ticks, messages, proposals, reads and lease expiries.
 pub struct Driver {
     core: Core,
     shared: Arc<Shared>,
     reads: Reads,
-    /// What waits for a raft leader.
+    /// This member's proposals that wait until a leader accepts proposals.
     held: VecDeque<Proposal>,
     held_bytes: usize,
-    /// What other members have passed on, and waits for a raft leader.
+    /// Proposals that other members have forwarded, and that wait for a leader.
     forwarded: Forwarded,
-    /// Changes of members, which are made one at a time.
+    /// Membership changes, which are proposed one at a time.
     changes: Changes,
-    /// A snapshot that raft has taken and the log's disk has not.
+    /// A snapshot that raft has accepted, and that the log on disk does not record yet.
     restoring: Option<Received>,
-    /// The weight of the writes that the log's disk has not reported.
+    /// The memory, in bytes, of the log writes that the writer has not completed.
     unwritten: usize,
     lag: Lag,
     watchdog: Watchdog,
-    /// Whether raft hears of stalls.
+    /// Whether stalls that the watchdog finds are reported to raft.
     acts_on_stalls: bool,
-    /// The last term in which the raft leader was known to answer reads.
+    /// The last term in which the leader was known to answer ReadIndex requests.
     asked_in: Term,
     next_tick: Duration,
     next_expiry: Duration,
-    /// The last entry that ends leases. The next one is proposed when it is applied.
+    /// The index of the last lease expiry entry. The next is proposed once that one is applied.
     expiry: LogIndex,
     checkpoints: Checkpoints,
-    /// The term in which it leads, and an index at or behind the first entry of
-    /// that term.
+    /// The term in which this member is the leader, and an index at or after its first entry.
     leads_since: Option<(Term, LogIndex)>,
-    /// What was committed when this member became the only one, or began to lead as it:
-    /// another member may have answered callers up to there.
+    /// The commit index when this leader became the only member of the cluster. Another member may
+    /// have acknowledged writes up to that index.
     alone_since: Option<LogIndex>,
     stop_by: Option<Duration>,
 }
@@ -128,23 +127,23 @@ impl Driver {
         }
     }
 
-    /// Keeps stalls from raft, for a simulation that repeats a run in which raft knew of none.
+    /// Stops reporting stalls to raft, so that the simulator can repeat a run made without them.
     pub fn ignore_stalls(&mut self) {
         self.acts_on_stalls = false;
     }
 
-    /// How long there is nothing to do, if nothing comes in.
+    /// Returns the time until the next tick, for which the driver is idle unless an input arrives.
     pub fn patience(&self, now: Duration) -> Duration {
         self.next_tick.saturating_sub(now)
     }
 
-    /// Whether this member leads others, and they do not have all of its log yet.
+    /// Whether this member leads other voters, and its log has uncommitted entries.
     pub(super) fn awaits_commit(&self) -> bool {
         let role = self.core.role();
         role.is_leader && !self.core.is_sole_voter() && role.commit < role.last
     }
 
-    /// Takes everything that came in, and says what is to be done.
+    /// Processes a batch of inputs, and returns what to send, write, apply and read.
     pub fn turn(&mut self, inputs: Vec<Input>, now: Duration) -> Outbox {
         let mut outbox = Outbox::default();
         let mut proposals = Vec::new();
@@ -173,7 +172,7 @@ impl Driver {
         }
         if !self.held.is_empty() && self.may_propose() {
             self.held_bytes = 0;
-            // A caller that has given up does not expect its request to be carried out.
+            // A caller that has given up does not expect its request to be applied.
             let still_waits = |held: &Proposal| self.shared.pending.still_waits(held.count);
             let held = self.held.drain(..).filter(still_waits);
             proposals = held.chain(proposals).collect();
@@ -195,11 +194,11 @@ impl Driver {
         outbox
     }
 
-    /// Lets raft work. When a round of reads ends, the next one begins at once.
+    /// Collects raft's output. When a ReadIndex round ends, the next round begins at once.
     fn run_core(&mut self, now: Duration) -> Turn {
         let term = self.core.role().term;
         if self.asked_in != term && self.core.is_term_committed() {
-            // The raft leader has dropped what it was asked earlier in its term.
+            // The leader has dropped the ReadIndex requests from before its first commit.
             self.asked_in = term;
             self.reads.ask_again();
         }
@@ -220,7 +219,7 @@ impl Driver {
         }
     }
 
-    /// Takes one of the less frequent inputs.
+    /// Handles one of the less frequent inputs.
     fn take(&mut self, input: Input, now: Duration) {
         match input {
             Input::Message(message) => self.on_message(message, now),
@@ -258,7 +257,7 @@ impl Driver {
         }
     }
 
-    /// A message to another member did not leave.
+    /// Reports to raft that a message to the member `to` could not be sent.
     pub fn lost(&mut self, to: MemberId, is_snapshot: bool) {
         self.core.on_unreachable(to);
         if is_snapshot {
@@ -266,8 +265,8 @@ impl Driver {
         }
     }
 
-    /// Hands leadership to another voter; false if this member does not lead, or no other
-    /// voter answers.
+    /// Starts a leadership transfer. Returns false if this member is not the leader, or no other
+    /// voter responds.
     fn hand_over(&mut self) -> bool {
         let successor = self.core.successor();
         if let Some(successor) = successor {
@@ -276,8 +275,8 @@ impl Driver {
         successor.is_some()
     }
 
-    /// Offers raft the snapshot of a raft leader. One that is not needed is given back: a
-    /// large store takes long to free, and a turn waits for nothing.
+    /// Offers raft the leader's snapshot. An unneeded snapshot is returned as the error, because
+    /// freeing a large store is slow and a turn must not block.
     fn restore(&mut self, received: Box<Received>) -> Result<(), Box<Received>> {
         if !self.core.restore(received.message.clone(), received.restored.generation) {
             return Err(received);
@@ -287,7 +286,7 @@ impl Driver {
         Ok(())
     }
 
-    /// A change of members is in force, or was refused.
+    /// Reports that the store has applied (`is_done`) or rejected the membership change at `index`.
     fn on_changed(&mut self, index: LogIndex, is_done: bool) {
         self.core.on_changed(index, is_done);
         if is_done {
@@ -302,13 +301,13 @@ impl Driver {
         }
     }
 
-    /// Whether raft takes proposals, to append them or to pass them on.
+    /// Whether raft accepts proposals now, to append them or to forward them to the leader.
     fn may_propose(&self) -> bool {
         self.core.role().leader.is_some() && !self.core.is_transferring()
     }
 
-    /// Whether raft takes proposals of other members. Their callers go on when the stores
-    /// there have carried them out, so this store has to keep up by itself.
+    /// Whether raft accepts forwarded proposals now. Their senders are paced only by their own
+    /// stores, so a leader whose applier lags must hold them back itself.
     fn may_take_forwarded(&self) -> bool {
         let is_behind = self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
         self.may_propose() && !(is_behind && self.core.role().is_leader)
@@ -321,8 +320,7 @@ impl Driver {
             return;
         }
         let changes = Change::forwarded(&message);
-        // A member that does not lead drops the change of kat, whose sender repeats it. Stock etcd
-        // repeats none.
+        // A follower drops a change from kat, whose sender retries. Stock etcd never retries.
         let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
         if !changes.is_empty() {
             let takes = self.core.role().is_leader || message.entries.iter().any(is_etcd);
@@ -366,8 +364,7 @@ impl Driver {
         self.count_late(now.saturating_sub(self.next_tick));
         self.next_tick += self.shared.timings.heartbeat;
         if self.next_tick <= now {
-            // After a suspend the missed ticks are dropped, so that they cause no
-            // election.
+            // After a suspend the missed ticks are dropped, so that they cause no election.
             self.next_tick = now + self.shared.timings.heartbeat;
         }
         let pending = &self.shared.pending;
@@ -389,7 +386,7 @@ impl Driver {
         self.shared.counters.reads_failed.inc_by(failed);
     }
 
-    /// Lets another member lead if the log's disk of this one is slower.
+    /// Transfers leadership if this leader writes its log more slowly than the quorum does.
     fn maybe_yield(&mut self) {
         let role = self.core.role();
         let leads = role.is_leader && !self.core.is_sole_voter();
@@ -405,7 +402,7 @@ impl Driver {
         }
     }
 
-    /// Counts a heartbeat that a raft leader has sent so late.
+    /// Counts and logs a leader's heartbeat that is `late` by more than one heartbeat interval.
     fn count_late(&self, late: Duration) {
         let heartbeat = self.shared.timings.heartbeat;
         if late <= heartbeat || self.core.is_sole_voter() || !self.core.role().is_leader {
@@ -420,7 +417,7 @@ impl Driver {
         );
     }
 
-    /// Keeps proposals until there is a raft leader that takes them.
+    /// Queues proposals until there is a leader that accepts them.
     fn hold(&mut self, proposals: Vec<Proposal>) {
         for proposal in proposals {
             let bytes = proposal.command.len();
@@ -434,7 +431,7 @@ impl Driver {
         }
     }
 
-    /// Proposes all commands, as many to an entry as it takes.
+    /// Packs proposals into as few entries as possible, and proposes those entries.
     fn propose(&mut self, proposals: Vec<Proposal>) {
         if !proposals.is_empty() && !self.may_propose() {
             return self.hold(proposals);
@@ -449,13 +446,11 @@ impl Driver {
         });
     }
 
-    /// Keeps the clock of leases while this member leads, and ends those whose
-    /// time is up.
+    /// Times the leases while this member is the leader, and expires those that are due.
     ///
-    /// - The clock starts behind the first entry of the term: what an earlier
-    ///   raft leader revoked is applied by then, and no client renews it in
-    ///   between.
-    /// - An expiry is never forwarded: only the leader may judge by its clock.
+    /// - Timing starts once the first entry of the term is applied. An earlier leader's revocations
+    ///   are applied by then, so no client can renew a lease that is already revoked.
+    /// - An expiry is never forwarded: only the leader's clock may expire a lease.
     fn keep_leases(&mut self, now: Duration) {
         let role = self.core.role();
         let lessor = &self.shared.lessor;
@@ -481,7 +476,7 @@ impl Driver {
             }
             lessor.promote(now, self.shared.timings.election_timeout());
             self.shared.progress.notify_all();
-            // One of an earlier term may never be applied.
+            // An expiry entry of an earlier term may never be applied.
             self.expiry = LogIndex::default();
             self.checkpoints = Checkpoints::default();
         }
@@ -491,8 +486,7 @@ impl Driver {
         self.checkpoints.propose(&mut self.core, &self.shared, now);
     }
 
-    /// Proposes the end of leases whose time is up: of many with few keys, or of one with any
-    /// number.
+    /// Proposes one batch of expired leases: many with few keys, or one with any number of keys.
     fn expire_leases(&mut self, now: Duration) {
         let Shared { lessor, reader, .. } = &*self.shared;
         self.next_expiry = now + EXPIRE_EVERY;
@@ -557,7 +551,7 @@ impl Driver {
         }
     }
 
-    /// Whether the member was asked to stop and nothing is left to wait for.
+    /// Whether the member was asked to stop, and has no transfer or proposal left to wait for.
     fn may_stop(&mut self, now: Duration) -> bool {
         let Some(by) = self.stop_by else { return false };
         if now < by && (self.core.is_transferring() || self.hand_over()) {
@@ -574,7 +568,7 @@ impl Driver {
     }
 }
 
-/// Whether all members of this version can carry out what a message proposes.
+/// Whether every member of this version can apply all commands that a message proposes.
 fn is_known(message: &peer::Message) -> bool {
     let is_known = |entry: &peer::Entry| match entry.r#type() {
         peer::EntryType::Normal => {

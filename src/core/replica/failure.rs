@@ -2,7 +2,7 @@
 
 use crate::store::{Rejection, Reply};
 
-/// Not now: try again.
+/// A temporary reason for which the member cannot serve a call. The client may retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// There is no raft leader.
@@ -14,25 +14,24 @@ pub enum Unavailable {
     /// The member is stopping.
     #[error("the member is stopping")]
     Stopped,
-    /// No answer in time; a write may still happen.
+    /// The call timed out. A write may still be applied.
     #[error("timed out")]
     TimedOut,
-    /// There was no raft leader for as long as the call could wait: nothing was
-    /// proposed.
+    /// There was no raft leader until the call's deadline, so nothing was proposed.
     #[error("there was no raft leader to propose it to")]
     NotProposed,
-    /// Too much is waiting already.
+    /// Too many requests are already waiting.
     #[error("too many requests")]
     Overloaded,
 }
 
-/// Why there is no reply.
+/// The reason why a call to the replica has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Not now.
+    /// The member cannot serve the call now; the client may retry.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// The store refused it.
+    /// The store rejected the request.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// The encoded proposal is larger than the limit.
@@ -40,5 +39,5 @@ pub enum Failure {
     TooLarge,
 }
 
-/// What comes of a proposal.
+/// The result of a proposal: the store's reply, or the reason for the failure.
 pub type Outcome = Result<Reply, Failure>;

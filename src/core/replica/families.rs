@@ -33,7 +33,7 @@ pub fn gauges(on: &Registry, name: &str, help: &str, labels: &[&str]) -> IntGaug
     family
 }
 
-/// Returns the bounds of buckets from `first` on, each twice the one before.
+/// Returns `count` histogram bucket bounds, starting at `first` and doubling each time.
 pub fn doubling(first: f64, count: usize) -> Vec<f64> {
     prometheus::exponential_buckets(first, 2.0, count).expect("the bounds rise")
 }

@@ -12,11 +12,12 @@ use std::time::Duration;
 /// The longest delay of an admitted write. It is well below the 5 s timeout of most clients.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// The ratio of the free space to the allowed lag. A rewrite leaves a quarter of that space to the
-/// clients, and each write takes its size in both the log and the store.
+/// The ratio of the free disk space to the allowed unflushed bytes. A table rewrite leaves a
+/// quarter of the free space to clients, and each write uses its size in both the log and the
+/// store.
 const FREE_PER_LAG_BYTE: u64 = 16;
 
-/// The applied entries for which a flush was requested, and has not ended.
+/// The bytes of applied entries whose requested flush has not finished yet.
 #[derive(Default)]
 pub(super) struct FlushLag {
     bytes: AtomicU64,
@@ -25,13 +26,14 @@ pub(super) struct FlushLag {
 }
 
 impl FlushLag {
-    /// Records that the applier has requested a flush for so many bytes of entries.
+    /// Records that the applier has requested a flush for `bytes` of entries, while the store's
+    /// disk had `free_bytes` left.
     pub(super) fn on_requested(&self, bytes: u64, free_bytes: u64) {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Runs a flush, which covers all earlier requests.
+    /// Runs `flush`, and then subtracts the bytes of all requests from before it began.
     pub(super) fn cover(&self, flush: impl FnOnce()) {
         let covered = self.bytes.load(Ordering::Relaxed);
         flush();

@@ -1,8 +1,8 @@
-//! [`Flusher`]: makes the state durable from time to time, on a thread of its
-//! own, and notifies the driver, which may then truncate the log.
+//! [`Flusher`]: flushes the store from time to time, on its own thread, and notifies the driver,
+//! which may then truncate the log.
 //!
-//! A flush is due behind so many bytes of applied entries (the applier counts
-//! them), or after a while with anything applied at all.
+//! A flush is due when the applier has counted enough bytes of applied entries, or after
+//! `FLUSH_EVERY` if any entry was applied.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,44 +17,44 @@ use crate::engine::Engine;
 use crate::store::SEGMENTS_FORMAT;
 use kat_proto::ids::LogIndex;
 
-/// The longest that something applied stays undurable: bounds what a restart
-/// replays where writes are rare, at a negligible cost.
+/// The longest time for which an applied entry stays unflushed. It bounds the replay after a
+/// restart when writes are rare, at a negligible cost.
 const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
-/// With less free space, flushes are as small as they can be, and one follows each purge.
+/// The free disk space, in bytes, below which flushes are minimal in size and follow each purge.
 pub(super) const SPARE_BYTES: u64 = 256 << 20;
 
-/// With less free space, the log need not keep the entries of the last flush.
+/// The free disk space, in bytes, below which the log need not keep the entries of the last flush.
 const SHORT_BYTES: u64 = 16 << 20;
-/// The first pause after a purge on such a disk: rewrites may need the space that the log frees. It
-/// is also the pause while urgent rewrites are held up.
+/// The first pause between flushes after a purge on a nearly full disk: table rewrites may need the
+/// space that the log frees. Also the polling interval while urgent rewrites are blocked.
 const CUT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Knows how far the state is durable.
+/// Flushes the store, and reports the flushed index to the driver.
 pub(super) struct Flusher {
     shared: Arc<Shared>,
     log: Arc<dyn Engine>,
     durable: LogIndex,
-    /// The bytes in use at the last report.
+    /// The store's size in use, in bytes, at the last report to the driver.
     in_use: i64,
-    /// The longest wait before the next turn.
+    /// The longest wait before the flusher's next turn.
     pub(super) pause: Duration,
 }
 
 impl Flusher {
-    /// What the store held when it was opened came from its disk, up to `durable`.
+    /// Creates a flusher. `durable` is the last index that the store had on disk at startup.
     pub(super) fn new(shared: Arc<Shared>, log: Arc<dyn Engine>, durable: LogIndex) -> Flusher {
         Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_EVERY }
     }
 
-    /// Tells whether all members know the newest format of the log, and this one does not have it.
-    /// The store must be durable first: its format makes an earlier release refuse to start.
+    /// Whether the log should be upgraded to the newest format, which all members now support. The
+    /// store must be flushed first, because its format makes an earlier release refuse to start.
     pub(super) fn is_upgrade_due(&self) -> bool {
         self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
     }
 
-    /// Notifies the driver of what was durable at the start. The member may stop before its first
-    /// flush, at every run.
+    /// Reports to the driver the index that was durable at startup, so that the log is truncated
+    /// even if the member always stops before its first flush.
     pub(super) fn report_start(&mut self) {
         self.report(self.free_bytes());
     }
@@ -62,7 +62,7 @@ impl Flusher {
     fn report(&mut self, free: u64) {
         self.shared.inbox.push(Input::Durable(self.durable, free));
         if free < SHORT_BYTES {
-            // The log is cut at the report before the newest one.
+            // Report twice, because the log is truncated only at the second-newest report.
             self.shared.inbox.push(Input::Durable(self.durable, free));
         }
         let in_use = self.shared.reader.sizes().in_use;
@@ -77,8 +77,8 @@ impl Flusher {
         free
     }
 
-    /// Waits for the next turn; false when the member stops. If a frozen engine holds up urgent
-    /// rewrites, that turn follows its end.
+    /// Waits until the next flush is due. Returns false when the member stops. If a long read that
+    /// has frozen the engine blocks urgent table rewrites, the wait ends with that read.
     pub(super) fn await_turn(&self, flushes: &Queue<()>) -> bool {
         let (reader, mut left) = (&self.shared.reader, self.pause);
         while !left.is_zero() && reader.awaits_space() {
@@ -88,7 +88,8 @@ impl Flusher {
         flushes.wait(Some(left))
     }
 
-    /// Makes everything durable that is applied, if it is not.
+    /// Flushes the store if entries were applied since the last flush, upgrades the log if that is
+    /// due, and removes replaced stores.
     pub(super) fn turn(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.pause = FLUSH_EVERY.min(2 * self.pause);
@@ -101,7 +102,7 @@ impl Flusher {
             drop(flushing);
             self.durable = applied;
             let free = self.free_bytes();
-            // While another member fetches the store for a repair.
+            // The log is not truncated while another member fetches the store for a repair.
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
                 && self.log.disk_bytes() < BYTES_MAX_FOR_STORE.min(free / 4);
             if !is_held {

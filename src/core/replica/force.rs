@@ -9,7 +9,7 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, ProposalId, Term};
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 
-/// Applies the committed entries after a position, and returns the last applied one.
+/// Applies the committed entries after `position`. Returns the last applied index and term.
 pub(super) fn replay(
     log: &Log,
     (store, journal): (&mut Store, &Journal),
@@ -23,7 +23,7 @@ pub(super) fn replay(
 }
 
 /// Applies every write that may have been acknowledged, and removes all other members. Returns the
-/// last applied entry.
+/// last applied index and term.
 ///
 /// A member that was removed itself continues under a new id, because ids are never reused. It has
 /// no peer URLs until it publishes them.
@@ -57,7 +57,7 @@ pub(super) fn force_new_cluster(
     changes.extend(others.map(|other| {
         (Change::Leave(*other), Request::MemberRemove(MemberRemove { member: other.0 }))
     }));
-    // A count of 0 means that no caller waits.
+    // A proposal number of 0 means that no caller waits.
     let id = ProposalId { member: own, boot: log.boot(), count: 0 };
     let encode = |(change, request)| {
         if reader.is_compatible() {

@@ -8,7 +8,7 @@ use crate::consensus::History;
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 
-/// The history of this member, as far as it is known.
+/// The origin of this member's cluster, as far as this member knows it.
 pub(super) struct OwnHistory {
     known: Mutex<Option<History>>,
     /// Held while the history is written, so that readers do not wait for the disk.
@@ -18,7 +18,7 @@ pub(super) struct OwnHistory {
 }
 
 impl OwnHistory {
-    /// Reads the history of a log.
+    /// Reads the history that a log records, if any.
     pub(super) fn read(log: &Arc<dyn Engine>) -> OwnHistory {
         let known = Mutex::new(History::read(&**log));
         OwnHistory { known, writing: Mutex::default(), log: Arc::downgrade(log) }
@@ -28,7 +28,7 @@ impl OwnHistory {
         *self.known.lock()
     }
 
-    /// Stores a history, unless the known one is complete or conflicts with it. This blocks.
+    /// Stores `history`, unless the known history is complete or conflicts with it. This blocks.
     pub(super) fn adopt(&self, history: History) {
         let _writing = self.writing.lock();
         let is_open = self.get().is_none_or(|own| own.run == 0 && !own.conflicts_with(history));
@@ -38,7 +38,7 @@ impl OwnHistory {
         }
     }
 
-    /// Completes the history from the log, if that is possible. This blocks.
+    /// Adds the checksum of the cluster's first command, if the log has that command. This blocks.
     pub(super) fn complete(&self, applied: LogIndex) {
         if let Some(own) = self.get().filter(|own| own.run == 0)
             && let Some(run) = self.log.upgrade().and_then(|log| History::find_run(&*log, applied))

@@ -12,13 +12,13 @@ use crate::store::{self, Genesis};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 
-/// The engines of a member of the cluster that these members found. They outlive the
-/// member.
+/// Creates in-memory engines for one of the initial `members` of a new cluster. The engines outlive
+/// the running member, so a test can restart it.
 pub fn found_in_memory(member: MemberId, members: Vec<pb::Member>) -> Engines {
     make(member, members, GENESIS)
 }
 
-/// The engines of a member that joins this cluster.
+/// Creates empty in-memory engines for a member that joins an existing cluster.
 pub fn join_in_memory(member: MemberId) -> Engines {
     make(member, Vec::new(), (LogIndex(0), Term(0)))
 }
@@ -33,7 +33,7 @@ fn make(member: MemberId, members: Vec<pb::Member>, (index, term): (LogIndex, Te
     engines
 }
 
-/// Starts a member. It keeps little of its log: a member that was away gets a snapshot.
+/// Starts a member that keeps only a short log, so that a lagging peer gets a snapshot.
 pub fn start_in_memory(engines: Engines, peers: Arc<dyn Peers>) -> Running {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let options = Options {

@@ -1,19 +1,17 @@
 //! [`Inbox`]: the queues of the driver and of the writer.
 //!
-//! Proposals are the hot path of a raft leader, its own and those that followers pass
-//! on. While its disk is busy they cannot be written, so they wake no thread: the
-//! writer runs a turn of the driver when its sync is done, and that turn takes all
-//! proposals that have arrived. Turns that other messages cause leave them to the
-//! writer, too: else each would make an entry of its own out of a few, and an append
-//! to every member. Only a tick takes them in any case. A follower passes proposals on,
-//! so it takes them at once.
+//! Proposals, its own and forwarded ones, are the hot path of a leader. While its disk is busy they
+//! cannot be written, so they wake no thread: after each sync the writer runs a turn of the driver,
+//! and that turn takes all waiting proposals. Turns that other messages cause also leave proposals
+//! to the writer. Otherwise each such turn would make a small entry, and an append to every member.
+//! Only a tick always takes them. A follower forwards proposals, so it takes them at once.
 //!
-//! Where a commit takes other members, the proposals that come before it gather for one entry:
-//! what an entry costs all members does not depend on how many share it. They do not wait long,
-//! because members may be far apart.
+//! When a commit needs other members, the proposals that arrive before it are batched into one
+//! entry, because the cost of an entry does not depend on how many commands share it. The batching
+//! delay is short, because members may be far apart.
 //!
-//! Messages, reads and the proposals of a follower wake the thread of the connections to other
-//! members, if that runs turns: it sends what the turn makes of them.
+//! Messages, reads and a follower's proposals wake the thread of the peer connections, if that
+//! thread runs turns, because it also sends the resulting messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,97 +31,93 @@ use crate::store::{self, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{self, MessageType};
 
-/// Bytes of proposals that wait for a turn; one beyond is refused as too many
-/// requests. A turn comes at least with every tick, and takes everything. As much
-/// again may wait for a raft leader.
+/// The maximum bytes of proposals that wait for a turn; further ones get "too many requests". Every
+/// tick takes all of them. The same limit applies again to proposals that wait for a leader.
 pub(super) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
-/// Reads that wait for a turn; one beyond is dropped, and its caller sees a
-/// read that timed out.
+/// The maximum number of reads that wait for a turn. A further read is dropped, and its caller sees
+/// a timeout.
 const READS_MAX: usize = 1 << 17;
 
-/// Bytes of other members' messages that wait for a turn, and of the proposals among them. Each
-/// has a budget of its own: proposals wait for the disk, and acknowledgements must not. The
-/// connections wait beyond.
+/// The maximum bytes of peer messages that wait for a turn; above it, the peer connections wait.
+/// Forwarded proposals have a separate budget of this size, because they wait for the disk and
+/// acknowledgements must not.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// How long proposals gather for the next entry once this member has written the last one, if
-/// that is not committed.
+/// How long a leader batches proposals after it has written an entry that is not committed yet.
 const GATHER_MAX: Duration = Duration::from_millis(3);
 
-/// What the driver takes.
+/// An event or a request that the driver handles in a turn.
 #[derive(Debug)]
 pub enum Input {
-    /// From another member.
+    /// A raft message from another member.
     Message(peer::Message),
-    /// The log's disk has done this.
+    /// The writer has completed a batch of log writes.
     Persisted(Persisted),
-    /// The store holds this durably, and the log's disk has so many bytes left.
+    /// The store has flushed all entries up to this index. The second field is the free space of
+    /// the log's disk, in bytes.
     Durable(LogIndex, u64),
-    /// Callers want changes.
+    /// Commands that callers on this member propose.
     Proposals(Vec<Proposal>),
-    /// Callers want to read.
+    /// Linearizable reads, each of which waits for a read index.
     Reads(Vec<oneshot::Sender<LogIndex>>),
-    /// The member checks whether it could read.
+    /// A read index request by which the member checks its own health. No metric counts it.
     Probe(oneshot::Sender<LogIndex>),
-    /// A caller wants a change of members, and raft has to know of this.
+    /// A membership change and its command. `None` is an update of peer URLs, which raft ignores.
     Change(Option<Change>, Proposal),
-    /// A caller wants to finish a migration, if these are still the members.
+    /// A request to finish a migration, valid only if the membership still equals the first field.
     Finish(Membership, Proposal),
-    /// The store has carried out the change of members at this index, or has
-    /// refused it.
+    /// The store has applied (true) or rejected (false) the membership change at this index.
     Changed(LogIndex, bool),
-    /// A caller wants to know how much of the log the members have.
+    /// A request for the match index of each member.
     Matched(oneshot::Sender<Matched>),
-    /// A caller wants to know the last entry of the log, and its term.
+    /// A request for the index and term of the last log entry.
     Last(oneshot::Sender<(LogIndex, Term)>),
-    /// Raft leadership is to be handed over.
+    /// A request to transfer leadership to the given member.
     Transfer(MemberId),
-    /// Raft leadership is to be handed to any other voter; the answer is whether that
-    /// has begun.
+    /// A request to transfer leadership to any other voter. The answer is whether that has begun.
     HandOver(oneshot::Sender<bool>),
-    /// Messages to this member are lost.
+    /// Messages to the given member are being lost.
     Unreachable(MemberId),
-    /// The process of this member has ended.
+    /// The process of the given member has exited.
     Gone(MemberId),
-    /// A snapshot for this member has arrived there, or has not.
+    /// A snapshot for the given member has arrived there (true), or has failed (false).
     SnapshotSent(MemberId, bool),
-    /// A snapshot has arrived here; the answer gives it back if it is not needed.
+    /// A snapshot has arrived from the leader. The answer returns it if raft does not need it.
     Snapshot(Box<Received>, oneshot::Sender<Result<(), Box<Received>>>),
-    /// Entries were read from the log's disk.
+    /// Old entries were read from the log on disk, for a lagging follower.
     Fetched(Fetched),
-    /// The member is to stop.
+    /// A request to stop the member.
     Stop,
 }
 
-/// What a raft leader knows the members to have of its log; nothing elsewhere.
+/// The match index of each member; `None` unless this member is the leader.
 pub(super) type Matched = Option<Vec<(MemberId, LogIndex)>>;
 
-/// A change that a caller wants.
+/// An encoded command that waits to be proposed to raft.
 #[derive(Debug)]
 pub struct Proposal {
     pub(super) count: u64,
-    /// A command as an entry holds it.
+    /// The command, encoded as it appears in a log entry.
     pub(super) command: Vec<u8>,
-    /// Whether the command is a whole entry of etcd.
+    /// Whether `command` is a complete entry in etcd's format.
     pub(super) is_etcd: bool,
     /// The precondition of a membership change.
     pub(super) check: Option<ChangeCheck>,
 }
 
 impl Proposal {
-    /// Returns an entry with this command alone.
+    /// Returns the data of a log entry that holds only this command.
     pub(super) fn into_entry(self) -> Vec<u8> {
         if self.is_etcd { self.command } else { [store::begin_entry(), self.command].concat() }
     }
 }
 
-/// The queue of the driver; a clone is the same queue.
+/// The input queue of the driver and the write queue of the writer. Clones share the queues.
 ///
-/// - Inputs other than proposals and reads are bounded by who makes them: a
-///   peer's stream, one report per write, one per flush, one wish to stop, a
-///   waiter that waits for a change of members.
-/// - Writes are bounded by raft, which refuses proposals when too much is
-///   uncommitted, and by the driver, which drops appends when too much is unwritten.
+/// - Inputs other than proposals and reads are bounded by their producers: a peer's stream, one
+///   report per write, one per flush, one stop request, and the callers of membership changes.
+/// - Writes are bounded by raft, which refuses proposals when too many bytes are uncommitted, and
+///   by the driver, which drops appends when too many bytes are unwritten.
 #[derive(Clone)]
 pub struct Inbox {
     queue: Arc<Queue>,
@@ -131,16 +125,16 @@ pub struct Inbox {
 
 #[derive(Default)]
 struct Queue {
-    /// Whether proposals are left to the writer.
+    /// Whether this member is the leader, so that the writer's turns take the proposals.
     leads: AtomicBool,
     waiting: Mutex<Waiting>,
     driver: Condvar,
     writer: Condvar,
-    /// Notified for the thread of the connections.
+    /// Wakes the thread of the peer connections.
     peers: Notify,
-    /// Whether that thread runs turns.
+    /// Whether the thread of the peer connections runs turns of the driver.
     has_peers: AtomicBool,
-    /// Notified when the messages that waited were taken.
+    /// Notified when a turn has taken the waiting messages, which makes room for more.
     space: Notify,
 }
 
@@ -148,27 +142,27 @@ struct Queue {
 struct Waiting {
     inputs: Vec<Input>,
     message_bytes: usize,
-    /// Proposals that other members have passed on.
+    /// Proposals that other members have forwarded.
     forwarded: Vec<Input>,
     forwarded_bytes: usize,
     proposals: Vec<Proposal>,
     proposal_bytes: usize,
     reads: Vec<oneshot::Sender<LogIndex>>,
-    /// Whether the driver takes reads only with other inputs.
+    /// Whether new reads wait for another input to wake the driver.
     reads_wait: bool,
-    /// Whether proposals gather. The writer is at work meanwhile, or wakes soon.
+    /// Whether proposals are held back for the next batch. The writer is busy then, or wakes soon.
     gathers: bool,
     writes: Vec<LogWrite>,
-    /// Whether the writer is at work; it takes proposals when it comes back.
+    /// Whether the writer is busy. It takes the waiting proposals when it has finished.
     is_writing: bool,
-    /// The threads that have a [`DelayedWake`]. One that is blocked must not delay the others.
+    /// The threads that hold a [`DelayedWake`]. A blocked thread must not delay the other threads.
     delaying: Vec<ThreadId>,
     is_woken: bool,
     is_closed: bool,
     has_ended: bool,
 }
 
-/// Wakes the thread that takes proposals when it is dropped.
+/// A guard that delays the wake-up for this thread's proposals until the guard is dropped.
 pub(super) struct DelayedWake(Inbox, ThreadId);
 
 impl Drop for DelayedWake {
@@ -199,7 +193,7 @@ impl Waiting {
         inputs
     }
 
-    /// Whether there is nothing that the driver should see now.
+    /// Whether no input needs the driver's thread now.
     fn is_quiet(&self, leads: bool) -> bool {
         self.inputs.is_empty()
             && (self.reads_wait || self.reads.is_empty())
@@ -218,8 +212,9 @@ impl Inbox {
         Inbox { queue: Arc::new(queue) }
     }
 
-    /// Whether proposals are left to the writer from now on: this member leads, or will
-    /// at once. Those that were left to it until then are taken with the next tick.
+    /// Sets whether this member is, or is about to be, the leader, whose writer takes the
+    /// proposals. After a step-down, the next tick takes the proposals that were left to the
+    /// writer.
     pub(super) fn set_leads(&self, leads: bool) {
         self.queue.leads.store(leads, Ordering::Relaxed);
     }
@@ -228,24 +223,26 @@ impl Inbox {
         self.queue.leads.load(Ordering::Relaxed)
     }
 
-    /// Everything that waits.
+    /// Takes all waiting inputs, including all proposals.
     pub fn take_all(&self) -> Vec<Input> {
         let inputs = self.lock().take(true);
         self.queue.space.notify_waiters();
         inputs
     }
 
-    /// Everything that waits, but for proposals that still gather.
+    /// Takes the inputs for the writer's turn after a sync: all but proposals being batched.
     pub(super) fn take_behind_write(&self) -> Vec<Input> {
         self.take_if(|_| true)
     }
 
-    /// Everything that waits, but for proposals that the writer will take.
+    /// Takes the inputs for a turn on another thread than the writer's: all except proposals that
+    /// the writer will take.
     pub(super) fn take_beside_writer(&self) -> Vec<Input> {
         self.take_if(|waiting| !waiting.is_writing)
     }
 
-    /// Everything that waits; if this member leads, proposals only if they may be taken.
+    /// Takes all waiting inputs. A leader's proposals are included only if `may_take` allows it and
+    /// they are not being batched.
     fn take_if(&self, may_take: impl FnOnce(&Waiting) -> bool) -> Vec<Input> {
         let mut waiting = self.lock();
         let with_proposals = !self.leads() || (may_take(&waiting) && !waiting.gathers);
@@ -255,7 +252,7 @@ impl Inbox {
         inputs
     }
 
-    /// Waits, at most so long, for something that the driver should see now.
+    /// Blocks for at most `patience`, until an input needs the driver's thread.
     pub(super) fn await_inputs(&self, patience: Duration) {
         let mut waiting = self.lock();
         if waiting.is_quiet(self.leads()) && !patience.is_zero() {
@@ -265,14 +262,14 @@ impl Inbox {
         waiting.is_woken = false;
     }
 
-    /// Waits for an input that is a message or leads to one. From the first call on, such inputs
-    /// do not wake the driver's own thread: it takes those that are left with its next tick.
+    /// Waits for a peer message, or an input that causes one. After the first call, such inputs no
+    /// longer wake the driver's own thread, which takes any remaining ones at its next tick.
     pub(super) async fn await_messages(&self) {
         self.queue.has_peers.store(true, Ordering::Relaxed);
         self.queue.peers.notified().await;
     }
 
-    /// Wakes a thread for an input that is a message or leads to one.
+    /// Wakes the thread that handles peer messages and the inputs that cause them.
     fn tell_of_message(&self) {
         if self.queue.has_peers.load(Ordering::Relaxed) {
             self.queue.peers.notify_one();
@@ -281,14 +278,13 @@ impl Inbox {
         }
     }
 
-    /// Wakes the driver although there is no input: the state that it reads has
-    /// changed.
+    /// Wakes the driver without an input, because shared state that it reads has changed.
     pub(super) fn wake(&self) {
         self.lock().is_woken = true;
         self.queue.driver.notify_one();
     }
 
-    /// Hands a proposal to the driver.
+    /// Queues a proposal for the driver. Fails if the inbox is closed or full.
     pub(super) fn propose(&self, proposal: Proposal) -> Result<(), Unavailable> {
         let mut waiting = self.lock();
         if waiting.is_closed {
@@ -307,8 +303,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Lets the proposals of this thread wake no other until the result is dropped; `None` if they
-    /// are delayed already.
+    /// Delays the wake-up for this thread's proposals until the returned guard is dropped; `None`
+    /// if this thread already has such a guard.
     pub(super) fn delay_wake(&self) -> Option<DelayedWake> {
         let (thread, mut waiting) = (thread::current().id(), self.lock());
         (!waiting.delaying.contains(&thread)).then(|| {
@@ -317,8 +313,8 @@ impl Inbox {
         })
     }
 
-    /// Tells the one that takes a proposal, unless it gathers with others. To notify a condition
-    /// without waiters costs next to nothing.
+    /// Wakes the thread that takes proposals, unless they are being batched. Notifying a condition
+    /// variable without waiters costs almost nothing.
     fn tell_of_proposal(&self, waiting: MutexGuard<'_, Waiting>) {
         let gathers = waiting.gathers;
         drop(waiting);
@@ -329,7 +325,7 @@ impl Inbox {
         }
     }
 
-    /// Hands a read to the driver; when nothing can be done it is dropped.
+    /// Queues a read for the driver. Drops the read if the inbox is closed or full.
     pub(super) fn read(&self, answer: oneshot::Sender<LogIndex>) {
         let mut waiting = self.lock();
         if !waiting.is_closed && waiting.reads.len() < READS_MAX {
@@ -342,8 +338,8 @@ impl Inbox {
         }
     }
 
-    /// Whether new reads wake the driver. They need not while earlier ones wait for raft: its
-    /// answer does, and the next round is for all that have come until then.
+    /// Sets whether new reads wait without waking the driver. They can wait while a ReadIndex round
+    /// is in flight: its response wakes the driver, and the next round serves all waiting reads.
     pub(super) fn let_reads_wait(&self, reads_wait: bool) {
         let mut waiting = self.lock();
         let wakes = waiting.reads_wait && !reads_wait && !waiting.reads.is_empty();
@@ -354,7 +350,7 @@ impl Inbox {
         }
     }
 
-    /// Hands the driver a message of another member; gives it back if too much waits.
+    /// Queues a peer's message of encoded size `bytes`. Returns the message if the inbox is full.
     pub(super) fn receive(&self, message: peer::Message, bytes: usize) -> Option<peer::Message> {
         let mut waiting = self.lock();
         let is_proposal = message.r#type() == MessageType::MsgPropose;
@@ -375,19 +371,19 @@ impl Inbox {
         None
     }
 
-    /// Ends when the messages that wait now were taken.
+    /// Returns a future that completes when a turn has taken the waiting messages.
     pub(super) fn space(&self) -> Notified<'_> {
         self.queue.space.notified()
     }
 
-    /// Hands the driver anything else.
+    /// Queues an input for the driver without a size limit, and wakes the driver.
     pub(super) fn push(&self, input: Input) {
         self.lock().inputs.push(input);
         self.queue.driver.notify_one();
     }
 
-    /// Hands the writer what a turn leaves to write. If that `awaits_commit` by other members,
-    /// further proposals gather meanwhile.
+    /// Queues a turn's log writes for the writer. If their commit needs other members
+    /// (`awaits_commit`), further proposals are batched meanwhile.
     pub(super) fn write(&self, writes: Vec<LogWrite>, awaits_commit: bool) {
         let mut waiting = self.lock();
         let mut is_due = !writes.is_empty();
@@ -403,8 +399,8 @@ impl Inbox {
         }
     }
 
-    /// Waits for something to write; nothing at all means that proposals wait and
-    /// the driver should be turned. `None` when the member has stopped.
+    /// Blocks until the writer has work. An empty result means that proposals wait, and the writer
+    /// should run a turn of the driver. `None` means that the member has stopped.
     pub(super) fn await_writes(&self) -> Option<Vec<LogWrite>> {
         let mut waiting = self.lock();
         waiting.is_writing = false;
@@ -426,34 +422,34 @@ impl Inbox {
         }
     }
 
-    /// Takes no more proposals and reads.
+    /// Refuses all further proposals and reads.
     pub(super) fn close(&self) {
         self.lock().is_closed = true;
     }
 
-    /// Whether it takes no more of them.
+    /// Whether the inbox refuses proposals and reads, because the member is stopping.
     pub(super) fn is_closed(&self) -> bool {
         self.lock().is_closed
     }
 
-    /// Ends the threads after the last turn of the driver.
+    /// Makes the driver's and the writer's threads exit, after the driver's last turn.
     pub(super) fn end(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
         waiting.has_ended = true;
-        // They came during the last turn.
+        // Drop the reads that arrived during the last turn.
         waiting.reads.clear();
         drop(waiting);
         self.queue.driver.notify_all();
         self.queue.writer.notify_all();
     }
 
-    /// Whether the driver has turned for the last time.
+    /// Whether the driver has run its last turn.
     pub(super) fn has_ended(&self) -> bool {
         self.lock().has_ended
     }
 
-    /// Whether neither the driver nor the writer has anything to take.
+    /// Whether no input, proposal or write is waiting.
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
         let waiting = self.lock();

@@ -1,9 +1,10 @@
 //! [`Journal`]: the revisions that the archive does not have yet, with their times and authors.
 //!
-//! The store has no times, and a compaction may remove rows before the next upload. So the applier
-//! keeps both here, and never waits for the archive. A revision that does not fit is kept without
-//! its keys, which the store has. Before a compaction purges such a revision, the journal freezes
-//! the engine, and reads it from there.
+//! The store has no timestamps, and a compaction may remove rows before the next upload. So the
+//! applier keeps the timestamps and the changed keys here, and never waits for the archive. A
+//! revision that does not fit into memory is kept without its keys, which the store has. Before a
+//! compaction purges such a revision, the journal freezes a view of the engine, and reads from
+//! that.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -25,19 +26,20 @@ use kat_proto::kat::archive::Revision;
 use kat_proto::kat::log::Stamp;
 use kat_proto::mvccpb::KeyValue;
 
-/// The bytes of keys and values. At a quarter of them the archive uploads early.
+/// The maximum bytes of keys and values in the journal. At a quarter, the archive uploads early.
 const BYTES_MAX: usize = 32 << 20;
-/// The revisions whose times are kept, and likewise the grants of leases.
+/// The maximum number of revisions whose timestamps are kept, and of lease grants.
 const REVISIONS_MAX: usize = 128 << 10;
-/// The times of so many uploaded revisions stay, for queries that do not wait for the archive.
+/// How many uploaded revisions keep their timestamps, for queries that do not read the archive.
 const TIMES_KEPT: usize = 16 << 10;
-/// The frozen engines at a time, and how long each may keep its space. Beyond, there is a gap.
+/// The maximum number of frozen engine views; `HOLD_FOR` is how long each may keep its disk space.
+/// Beyond either limit, the archive gets a gap.
 const HOLDS_MAX: usize = 64;
 const HOLD_FOR: Duration = Duration::from_secs(300);
-/// The memory of a change, beside its key and value.
+/// The memory, in bytes, of a changed key in addition to its key and value.
 const KEY_OVERHEAD: usize = 160;
 
-/// The recent writes of a member.
+/// The recent revisions of a member, with their times and authors, kept until the archive has them.
 #[derive(Default)]
 pub struct Journal {
     is_on: AtomicBool,
@@ -48,24 +50,26 @@ pub struct Journal {
 
 #[derive(Default)]
 struct Inner {
-    /// Without holes.
+    /// Consecutive revisions, the oldest first.
     revisions: VecDeque<Revision>,
-    /// So many of the first revisions are uploaded, and have no keys.
+    /// How many of the oldest revisions have had their keys removed, normally after their upload.
     stripped: usize,
     bytes: usize,
-    /// The index of a grant, the lease and its TTL.
+    /// Recent lease grants: log index, lease id and TTL in seconds.
     grants: VecDeque<(u64, i64, i64)>,
-    /// The next revision that the archive needs, unless it fails.
+    /// The next revision that the archive needs; `None` while the archive is failing.
     wanted: Option<i64>,
     /// The compact revision before the entry that is being applied; 0 if it is unknown.
     compacted: i64,
-    /// Compacted revisions that it needs, ascending; each with the time at which it was noticed.
+    /// Frozen views of the compacted revisions that the archive needs, ascending. Each has the time
+    /// at which `want_from` first saw it.
     holds: Vec<(Arc<Hold>, Option<Duration>)>,
 }
 
 impl Journal {
-    /// Decides whether this member stamps its commands and keeps revisions. Until the first call it
-    /// keeps them from the first stamp on: a start replays them before the archive begins.
+    /// Sets whether this member stamps its commands with time and client address, and keeps
+    /// revisions. Until the first call, revisions are kept from the first stamped one on, because a
+    /// start replays the log before the archive begins.
     pub fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
         self.is_off.store(!is_on, Ordering::Relaxed);
@@ -79,7 +83,8 @@ impl Journal {
         *self.inner.lock() = Inner::default();
     }
 
-    /// Returns the stamp for a command of the call that is being polled.
+    /// Returns the current time and the client address of the current call; `None` while the
+    /// journal is off.
     pub(super) fn stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
         self.is_on.load(Ordering::Relaxed).then(|| {
             let address = match Flow::current().address().map(|it| it.to_canonical()) {
@@ -91,7 +96,7 @@ impl Journal {
         })
     }
 
-    /// Has the store apply an entry, and keeps its revisions.
+    /// Applies an entry to the store, and records the revisions that it creates.
     pub(super) fn apply(
         &self,
         store: &mut Store,
@@ -127,7 +132,7 @@ impl Journal {
             }
         }
         inner.shrink(budget::scaled(REVISIONS_MAX));
-        // Users have no times, so an object of their own dates their changes.
+        // Changes of users and roles have no timestamps, so an upload of their own dates them.
         let has_accounts =
             applied.answers.iter().any(|it| matches!(it.outcome, Ok(Reply::Accounts(_))));
         if has_accounts || is_full || inner.bytes > bytes_max / 4 {
@@ -135,7 +140,7 @@ impl Journal {
         }
     }
 
-    /// Holds the compacted revisions that the archive needs, unless they are all in memory.
+    /// Freezes a view of the compacted revisions that the archive needs, unless all are in memory.
     fn on_compacted(&self, reader: &Reader) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         let before = std::mem::replace(&mut inner.compacted, compacted);
@@ -146,7 +151,8 @@ impl Journal {
         }
     }
 
-    /// Notes the next revision that the archive needs; `None` while it fails.
+    /// Sets the next revision that the archive needs, or `None` while the archive is failing.
+    /// Releases the frozen views that are no longer needed or have expired.
     pub fn want_from(&self, reader: &Reader, next: Option<i64>, now: Duration) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         if inner.compacted == 0 {
@@ -159,12 +165,13 @@ impl Journal {
         });
     }
 
-    /// Returns when an upload should not wait for its interval.
+    /// Waits until an upload should start before its regular interval.
     pub async fn due(&self) {
         self.due.notified().await;
     }
 
-    /// Forgets what the archive has, up to a revision and a raft index.
+    /// Frees what the archive now has: the keys up to `revision`, and the lease grants up to the
+    /// raft index `index`.
     pub fn forget_through(&self, revision: i64, index: u64) {
         let (mut guard, mut freed) = (self.inner.lock(), Vec::new());
         let inner = &mut *guard;
@@ -179,17 +186,17 @@ impl Journal {
         drop(guard);
     }
 
-    /// Returns the recent grants of leases, with their TTLs. The leases may have ended.
+    /// Returns the recent lease grants as `(lease id, TTL in seconds)`. The leases may have ended.
     pub fn grants(&self) -> Vec<(i64, i64)> {
         self.inner.lock().grants.iter().map(|(_, id, ttl)| (*id, *ttl)).collect()
     }
 
-    /// Returns the oldest revision from which on all keys up to `last` are in memory.
+    /// Returns the oldest revision from which all changed keys up to `last` are in memory.
     pub fn first_before(&self, last: i64) -> i64 {
         self.inner.lock().first_before(last)
     }
 
-    /// Returns the known times of revisions, ascending by revision.
+    /// Returns the known times as `(revision, Unix time in milliseconds)`, ascending by revision.
     pub fn times(&self) -> Vec<(i64, i64)> {
         let inner = self.inner.lock();
         let stamped = inner.revisions.iter().filter(|it| it.millis != 0);
@@ -201,15 +208,15 @@ impl Journal {
         self.inner.lock().revisions.front().map(|first| first.revision)
     }
 
-    /// Returns the oldest revision from which on [`Journal::read`] has all changes.
+    /// Returns the oldest revision from which [`Journal::read`] can return all changes.
     pub fn oldest(&self, reader: &Reader) -> i64 {
-        // A store begins at revision 1, and a compaction removes the deletions of its own.
+        // A store begins at revision 1, and a compaction removes the deletions at its own revision.
         let stored = reader.compact_revision().max(1) + 1;
         self.inner.lock().oldest(stored)
     }
 
-    /// Returns the changes of a range in some revisions from `from` to at most `to`, and the
-    /// revision after those; `None` if they are gone. `to` must be applied.
+    /// Returns the changes to `range` in the next slice of the revisions `from..=to`, and the
+    /// revision after that slice; `None` if they were compacted. `to` must be applied.
     pub fn read(
         &self,
         reader: &Reader,
@@ -233,7 +240,8 @@ impl Journal {
 }
 
 impl Inner {
-    /// Adds a revision, and returns whether its keys fit.
+    /// Adds a revision, and returns whether its keys fit into `bytes_max`. If not, only its time
+    /// and author are kept.
     fn push(&mut self, changes: &Changes, author: Option<Revision>, bytes_max: usize) -> bool {
         let bytes: usize = changes.events.iter().map(|event| weight_of(&event.kv)).sum();
         let fits = self.bytes + bytes <= bytes_max && !changes.events.is_empty();
@@ -253,7 +261,7 @@ impl Inner {
         self.holds.iter().map(|(hold, _)| hold).find(|hold| hold.revisions.contains(&revision))
     }
 
-    /// Returns the oldest revision from which on all before `next` are in memory or held.
+    /// Returns the oldest revision from which all before `next` are in memory or in a frozen view.
     fn oldest(&self, mut next: i64) -> i64 {
         loop {
             next = self.first_before(next - 1);
@@ -268,7 +276,7 @@ impl Inner {
         oldest.map_or(last + 1, |it| it.revision)
     }
 
-    /// Takes the keys of the oldest revision that is not stripped.
+    /// Removes and returns the keys of the oldest revision that has not been stripped yet.
     fn strip(&mut self) -> Vec<KeyValue> {
         let oldest = &mut self.revisions[self.stripped];
         self.bytes -= weight(oldest);
@@ -343,7 +351,7 @@ mod tests {
     use super::*;
     use crate::store::{Event, Previous};
 
-    /// Has room for the keys of three revisions.
+    /// Returns a journal of `revisions` that has room for the keys of three.
     fn with(revisions: impl IntoIterator<Item = i64>) -> Inner {
         let mut inner = Inner::default();
         for revision in revisions {

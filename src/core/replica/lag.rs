@@ -1,33 +1,34 @@
-//! [`Lag`]: whether the log's disk of a raft leader is slower than those of the others.
+//! [`Lag`]: detects that a leader's log disk is slower than those of its followers.
 //!
-//! A majority without the leader can commit what its own disk has not written yet. But the
-//! leader proposes the next entries when its disk is done, or with its next tick, so that clients
-//! wait for it.
+//! A majority without the leader can commit entries that the leader's own disk has not written yet.
+//! But the leader proposes the next entries only when its disk is done, or at its next tick, so
+//! clients still wait for that disk.
 
-/// How many of the last 32 ticks must be late: a pause of a second is no reason yet.
+/// A leader's disk is slow if it lagged at more than this many of the last 32 ticks. A single pause
+/// of one second is not enough.
 const LATE_MAX: u32 = 10;
 
-/// Ticks for which a member does not hand leadership over again: five minutes. If all disks
-/// are slow at times, leadership must not go round, because each new leader renews all leases.
-/// A disk that stands still has no such limit (`watchdog.rs`).
+/// The cooldown, in ticks, after a leadership transfer for a slow disk: five minutes. If all disks
+/// are slow at times, leadership must not keep moving, because each new leader renews all leases. A
+/// disk that hangs has no such cooldown (`watchdog.rs`).
 const REST: u32 = 3000;
 
-/// Compares a raft leader with what is committed, tick by tick.
+/// Detects a slow log disk: each tick compares the leader's written index with the commit index.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    /// A bit for each tick: the leader had not written what was committed a tick before.
+    /// One bit per tick, set if the leader had not written what was committed one tick earlier.
     late: u32,
     committed: u64,
-    /// Whether the others were asked to lead.
+    /// Whether this leader has requested a leadership transfer.
     has_asked: bool,
-    /// Ticks until they may be asked again.
+    /// The remaining ticks of the cooldown before another transfer.
     rest: u32,
 }
 
 impl Lag {
-    /// A tick of a member that has written its log up to an index. `committed` is up to where
-    /// it was committed; `None` if the member does not lead others. Returns whether another
-    /// one should lead.
+    /// Records a tick, and returns whether leadership should be transferred. `written` is the last
+    /// index on this member's disk. `committed` is the commit index; `None` unless this member
+    /// leads other voters.
     pub(super) fn on_tick(&mut self, written: u64, committed: Option<u64>) -> bool {
         self.rest = self.rest.saturating_sub(1);
         let Some(committed) = committed else {
@@ -41,7 +42,7 @@ impl Lag {
         self.committed = committed;
         let is_slow = self.late.count_ones() > LATE_MAX && self.rest == 0;
         if is_slow {
-            // Should the others not take over, it asks them again later.
+            // If the transfer fails, it is requested again later.
             (self.late, self.has_asked) = (0, true);
         }
         is_slow
@@ -52,7 +53,7 @@ impl Lag {
 mod tests {
     use super::*;
 
-    /// After how many ticks another member should lead.
+    /// Returns the number of late ticks until a transfer is requested.
     fn patience(lag: &mut Lag) -> Option<usize> {
         (0..40).position(|_| lag.on_tick(0, Some(9)))
     }

@@ -1,4 +1,4 @@
-//! [`Scrubs`]: the mark that the applier leaves for a scrub, and the damage that one has found.
+//! [`Scrubs`]: the state that the applier shares with scrubs: the newest mark, and their findings.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,32 +17,33 @@ pub const FORK_ADVICE: &str = "\
     recover, or --force-new-cluster). To keep those of the leader, stop that member, save a \
     snapshot of it, start the others, and replace it";
 
-/// The reason to doubt the contents of a store that can be read.
+/// The reason to doubt the contents of a store that is readable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
-    /// A scrub compares it, and has no verdict yet.
+    /// A scrub is comparing the store with other members' stores, and has no verdict yet.
     Compared,
-    /// It differs from another store, and no majority agrees with either.
+    /// The store differs from another member's store, and no majority agrees with either.
     Disputed,
-    /// It differs from that of a majority.
+    /// The store differs from the stores of a majority.
     Outvoted,
 }
 
-/// The state of a member that its scrubs use.
+/// A member's scrub state: the newest mark, and any known damage, doubt or fork. A mark is a view
+/// of the store at the log entry where all members hash their stores.
 pub(super) struct Scrubs {
     /// Weak, so that a handle of a stopped member does not keep the log locked.
     pub(super) log: Weak<dyn Engine>,
-    /// Whether a task takes the marks. A mark that stayed would stop all purges.
+    /// Whether a task consumes the marks. A mark that was never consumed would block all purges.
     pub(super) has_taker: AtomicBool,
-    /// The newest mark, until it is taken.
+    /// The newest mark, until the scrub task takes it.
     pub(super) mark: Mutex<Option<Mark>>,
     pub(super) marked: Notify,
     pub(super) last_mark: AtomicU64,
-    /// The known damage, and the generation of the store that had it.
+    /// The generation of the store that was found damaged, and a description of the damage.
     pub(super) damage: Mutex<Option<(u64, String)>>,
     /// Notified when a read of the whole store has found damage, and at a fork.
     pub(super) found: Notify,
-    /// The doubt about the contents of a store, with its generation and its begin.
+    /// The generation of the store that is in doubt, the reason, and the time when the doubt began.
     pub(super) doubt: Mutex<Option<(u64, Doubt, Duration)>>,
     /// Whether the leader lacks entries that this member has committed.
     pub(super) is_forked: AtomicBool,
@@ -73,7 +74,7 @@ impl Scrubs {
         }
     }
 
-    /// Takes a mark of the entry that the store has just applied.
+    /// Keeps a view of the store at the entry that was just applied, for the scrub task to hash.
     pub(super) fn on_mark(&self, reader: &Reader) {
         if self.has_taker.load(Ordering::SeqCst) {
             let mark = reader.mark();

@@ -12,10 +12,10 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 impl Replica {
-    /// Changes the membership, and waits for as long as the caller does.
+    /// Changes the membership. It has no timeout: the change is retried until the caller gives up.
     ///
     /// # Errors
-    /// A refusal of the store, too many callers that wait, a member that stops.
+    /// The store rejects the change, too many callers are waiting, or the member is stopping.
     pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
         self.change_members_if(caller, request, |_| true).await
     }
@@ -58,11 +58,12 @@ impl Replica {
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }
 
-    /// Hands in a change of members: one is made at a time, for as long as its
-    /// caller waits.
+    /// Queues a membership change, and returns the receiver of its outcome. Changes are made one at
+    /// a time, and are retried until the receiver is dropped.
     ///
     /// # Errors
-    /// No change of members, too many callers that wait, a member that stops.
+    /// The request is no membership change, too many callers are waiting, or the member is
+    /// stopping.
     pub fn submit_change(
         &self,
         caller: &Caller,
@@ -92,7 +93,7 @@ impl Replica {
         let (answer, outcome) = oneshot::channel();
         let count = shared.pending.register_untimed(answer)?;
         let proposal = Proposal { check, ..shared.encode(count, caller, request)? };
-        // kat's own update is a normal entry.
+        // In kat's format, an update of peer URLs is a normal entry.
         let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
         shared.inbox.push(Input::Change(change, proposal));
         Ok(outcome)

@@ -1,4 +1,4 @@
-//! [`Migration`]: the request ids of a compatible member, and its handle of the log.
+//! [`Migration`]: the request ids of entries in etcd's format, and a handle of the log.
 
 use std::sync::{Arc, Weak};
 
@@ -7,13 +7,14 @@ use sha2::{Digest as _, Sha256};
 use crate::engine::Engine;
 use kat_proto::ids::MemberId;
 
-/// The bits of a request id that count.
+/// The low 48 bits of an etcd request id, which hold a counter.
 const COUNT_MASK: u64 = (1 << 48) - 1;
 
-/// The state that a member needs only for a migration.
+/// The state that a member needs only during a migration from etcd.
 pub(super) struct Migration {
-    /// The request id of count 0. etcd gives a result to any caller that waits under the id, so it
-    /// begins with the low 16 bits of the member's id, and its count at another place in each boot.
+    /// The etcd request id of proposal number 0. etcd gives a result to any caller that waits under
+    /// an id, so ids begin with the low 16 bits of the member id, and the counter starts at a
+    /// different offset after each restart.
     first_id: u64,
     /// Weak, so that a handle of a stopped member does not keep the log locked.
     pub(super) log: Weak<dyn Engine>,

@@ -24,13 +24,14 @@
 //!   simulator calls them directly.
 //! - The driver never waits for a sync. The writer syncs the log, and the flusher the state.
 //! - A call returns after its command is applied on this member: the applier completes the calls
-//!   whose ids have its own member and boot.
+//!   whose proposal ids have this member's id and current boot number.
 //! - Connections share the log and the applier by cost (`fair/`, `proposals/admission.rs`).
 //! - The log is truncated only up to the flushed index, with a delay of one flush.
 //! - Time comes only from [`Clock`], randomness only from raft's election timeout.
 //! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
-//!   A member that is far behind gets a snapshot (`snapshots.rs`).
-//! - A member whose work stands still gives up leadership, and reports it (`watchdog.rs`).
+//!   A member that lags too far gets a snapshot (`snapshots.rs`).
+//! - A member that stops making progress gives up leadership, and reports the stall
+//!   (`watchdog.rs`).
 //! - A panic, such as that of a disk failure, stops the member (`crash.rs`).
 //!
 //! Not here: sockets, and the name and client URLs of a member, which the agent proposes.

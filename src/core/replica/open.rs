@@ -40,43 +40,43 @@ use crate::store::{self, Genesis, ImportAs, Imported, Inspected, Reader, Store};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 use kat_proto::report::{Kind, Report, newer};
 
-/// Where the log of every cluster begins: behind the founding.
+/// The index and term of a new cluster's initial store. The cluster's log begins after them.
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
 
-/// A start checks large values if they have at most so many bytes, and else leaves them to scrubs.
+/// The total bytes of large values up to which a start verifies them. Above it, only scrubs do.
 const CHECKED_BYTES_MAX: u64 = 128 << 20;
 
-/// The engines of a member.
+/// The storage engines of a member: one for the raft log, and those of the store.
 #[derive(Clone)]
 pub struct Engines {
-    /// The raft log's.
+    /// The engine of the raft log.
     pub log: Arc<dyn Engine>,
-    /// The state's: one is in use, and the log knows which.
+    /// The generations of the store's engine. One is in use, and the log records which.
     pub states: Arc<dyn Generations>,
 }
 
 /// Why a member cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
-    /// The log or the store is not what was written.
+    /// The log or the store is damaged.
     #[error("{0}")]
     Damaged(String),
-    /// A newer version of kat wrote the store; this is its number.
+    /// A newer version of kat wrote the store. The field is that version.
     #[error("kat {0} wrote the store: install that version or a newer one for this member")]
     Newer(String),
 }
 
-/// Why no member can be made of a snapshot.
+/// Why a member cannot be created from a snapshot file.
 #[derive(Debug)]
 pub enum FoundError {
-    /// The state engine.
+    /// The store's engine cannot be created.
     Engine(Damage),
-    /// The file.
+    /// The snapshot file cannot be imported.
     Snapshot(store::ImportError),
 }
 
 impl Unusable {
-    /// Reports the refusal of the member in a directory.
+    /// Returns the operator's report for a member in the directory `place` that cannot be opened.
     #[doc(hidden)]
     pub fn report(&self, place: &Path) -> Report {
         match self {
@@ -105,28 +105,28 @@ impl From<FoundError> for Report {
     }
 }
 
-/// A member without threads.
+/// The parts of an opened member, before any thread runs them.
 pub struct Parts {
-    /// The handle.
+    /// The handle through which callers use the member.
     pub replica: Replica,
-    /// Feeds the driver.
+    /// The queue of the driver's inputs.
     pub inbox: Inbox,
-    /// Turns.
+    /// The driver, which runs raft.
     pub driver: Driver,
-    /// Applies.
+    /// The applier, which applies committed entries to the store.
     pub applier: Applier,
     /// The last entry that the store held before the log was replayed.
     pub(super) durable: LogIndex,
 }
 
-/// Writes a new member's log and store.
+/// Bootstraps a new member: writes its store and its log.
 ///
-/// - The log is written last: where there is a log there is a whole member.
-/// - A member that joins a cluster begins without entries and without members: it gets
-///   the store of the raft leader first.
+/// - The log is written last, so a member that has a log is complete.
+/// - A member that joins a cluster begins without entries and without members, and first gets a
+///   snapshot from the leader.
 ///
 /// # Errors
-/// The state engine cannot be made.
+/// The store's engine cannot be created.
 pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result<(), Damage> {
     Store::found(&*engines.states.open(0)?, genesis);
     if !genesis.members.is_empty() {
@@ -136,10 +136,10 @@ pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result
     Ok(())
 }
 
-/// Writes a new member's log and store, which is made of a snapshot. The log is written last.
+/// Bootstraps a new member from a snapshot file: imports the store, and then writes the log.
 ///
 /// # Errors
-/// The state engine cannot be made, or the file is no snapshot.
+/// The store's engine cannot be created, or the file is not a valid snapshot.
 pub fn found_from(
     engines: &Engines,
     identity: Identity,
@@ -148,7 +148,7 @@ pub fn found_from(
 ) -> Result<Imported, FoundError> {
     let engine = engines.states.open(0).map_err(FoundError::Engine)?;
     let imported = Store::import(&*engine, file, import_as).map_err(FoundError::Snapshot)?;
-    // A new cluster of one member has ids that no other restore gets.
+    // A new cluster of one member needs no history: no other restore gets its ids.
     match import_as {
         ImportAs::Member(_) => begin_restored(&*engines.log, engine, identity, &imported)?,
         ImportAs::NewCluster { .. } => {
@@ -173,8 +173,8 @@ pub fn begin_restored(
     Ok(())
 }
 
-/// Gives the cluster of a member that does not run another id, and remembers the former one.
-/// Members with the former id are refused from then on.
+/// Changes the cluster id of a stopped member, and records the former id. Members that still have
+/// the former id are refused from then on.
 ///
 /// # Errors
 /// A damaged log or store.
@@ -187,8 +187,8 @@ pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusa
     consensus::rename_cluster(&**log, cluster).map_err(damaged)
 }
 
-/// Opens the log and the store that it names, and removes the other stores. No file changes before
-/// both have passed all checks.
+/// Opens the log and the generation of the store that the log names, and removes all other
+/// generations. No file changes before the log and the store have passed all checks.
 fn open_checked(
     engines: &Engines,
     options: &store::Options,
@@ -196,14 +196,14 @@ fn open_checked(
 ) -> Result<(Log, Store, u64), Unusable> {
     let ((log, store, generation), states) =
         (inspect(engines, options, checked_max)?, &engines.states);
-    // First: a part of a store or of a table may have filled the disk, and opening takes space.
+    // Remove first: an unfinished store or table may have filled the disk, and opening needs space.
     states.retain(generation);
     states.remove_unfinished(generation);
     log.resume().map_err(damaged)?;
     Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
 }
 
-/// Does all checks of a start, on a store of any size, and changes no file.
+/// Runs all startup checks, including those of all large values, and changes no file.
 pub fn check_engines(engines: &Engines) -> Result<(), Unusable> {
     inspect(engines, &store::Options::default(), u64::MAX).map(drop)
 }
@@ -231,12 +231,12 @@ fn inspect(
     Ok((log, store, generation))
 }
 
-/// Checks a log that has a gap against its store, and makes it writable.
+/// Checks that the store has applied all entries in a gap of the log, and makes the log writable.
 pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
     open_checked(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
-/// Applies the committed entries that follow a store, from consecutive writes to a damaged log.
+/// Applies to `store` the committed entries in `writes`, which were salvaged from a damaged log.
 pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store::Losses) {
     let reader = store.reader();
     let is_sole_voter = || reader.voters().len() == 1;
@@ -248,7 +248,7 @@ pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store:
     consensus::replay_remains(writes, reader.applied(), is_sole_voter(), &mut apply);
 }
 
-/// Starts raft behind the last applied entry.
+/// Starts raft after the last applied entry.
 fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
     let core_options = consensus::Options {
         election_ticks: options.timings.election_ticks,
@@ -289,15 +289,15 @@ fn load(
     Ok(Loaded { log, store, journal, generation, durable, applied })
 }
 
-/// A log, and a store with the committed entries of that log.
+/// An opened log, and a store that has applied the committed entries of that log.
 struct Loaded {
     log: Log,
     store: Store,
     journal: Journal,
     generation: u64,
-    /// The last entry that the store held on disk.
+    /// The last index that the store had on disk, before the replay.
     durable: LogIndex,
-    /// The last entry that it holds now.
+    /// The index and term of the last applied entry, after the replay.
     applied: (LogIndex, Term),
 }
 
@@ -305,13 +305,13 @@ fn damaged(why: impl Display) -> Unusable {
     Unusable::Damaged(why.to_string())
 }
 
-/// The data of a member that does not run.
+/// The data of a stopped member, read from a copy of its engines.
 pub struct Stopped {
-    /// Every write that may have been acknowledged, and the committed membership.
+    /// A store with every write that may have been acknowledged, and with the committed membership.
     pub reader: Reader,
     /// The ids of the member and its cluster.
     pub identity: Identity,
-    /// The term that the member is in.
+    /// The member's current raft term.
     pub term: Term,
 }
 
@@ -331,7 +331,7 @@ pub fn read_stopped(engines: &Engines, options: &store::Options) -> Result<Stopp
     Ok(Stopped { reader: store.reader(), identity: log.identity(), term: log.current_term() })
 }
 
-/// Applies the committed entries of a member that does not run, and flushes its store.
+/// Applies the committed entries of a stopped member, and flushes its store.
 pub(super) fn apply_committed(engines: &Engines) -> Result<(), Unusable> {
     load(engines, &store::Options::default(), Limits::default(), u64::MAX)?.store.reader().flush();
     Ok(())
@@ -345,7 +345,7 @@ pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Resul
     open_with_limits(engines, clock, options, Limits::default())
 }
 
-/// Does the same as [`open`], with the limits for entries of etcd.
+/// Opens a member like [`open`], and applies entries in etcd's format under `etcd_limits`.
 pub(super) fn open_with_limits(
     engines: Engines,
     clock: Arc<dyn Clock>,
@@ -365,7 +365,7 @@ pub(super) fn open_with_limits(
     log.set_members(&members.voters, &members.learners);
     let core = start_core(log, place.0, options);
     let inbox = Inbox::new(core.is_sole_voter());
-    // Other members hear of it before the first turn.
+    // Other members may query the status before the driver's first turn.
     let Role { term, last, .. } = core.role();
     let shared = Arc::new(Shared {
         identity,

@@ -6,25 +6,25 @@ use super::clock::Timings;
 use crate::consensus::Retention;
 use crate::store;
 
-/// What an operator's configuration decides.
+/// The settings of a member, from the operator's configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Clocks.
+    /// The heartbeat interval, the election timeout and the request timeout.
     pub timings: Timings,
-    /// The largest encoded proposal.
+    /// The maximum size of an encoded proposal, in bytes.
     pub request_bytes_max: usize,
-    /// The store's.
+    /// The settings of the store.
     pub store: store::Options,
-    /// From when on an application is slow, and told in the log.
+    /// The time to apply an entry above which the member logs a warning.
     pub slow_apply: Duration,
-    /// The pause between two steps of a compaction. `None`: a step whenever nothing else is to
-    /// be applied, and behind each round of entries.
+    /// The pause between two purge steps of a compaction. With `None`, a step runs after each batch
+    /// of applied entries, and whenever the applier is idle.
     pub compaction_pause: Option<Duration>,
-    /// The exact election timeout in ticks, where chance is not wanted.
+    /// A fixed election timeout in ticks, instead of a random one, for deterministic runs.
     pub election_ticks_exact: Option<usize>,
     /// Whether the first election timeout after the start is shorter than the others.
     pub advances_election: bool,
-    /// Whether the member removes all other members, without their consent.
+    /// Whether the member removes all other members at startup, without a quorum.
     pub force_new_cluster: bool,
     /// How much of the log is kept for members that fall behind.
     pub retention: Retention,

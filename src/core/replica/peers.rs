@@ -4,13 +4,13 @@ use futures::future::BoxFuture;
 
 use kat_proto::kat::peer;
 
-/// Takes the messages of a member to the others.
+/// The transport that sends a member's raft messages to the other members.
 pub trait Peers: Send + Sync {
-    /// Takes a message. It never waits: a message for which there is no connection, or no
-    /// room, is lost, which the return value says. What is lost later is reported with
-    /// `Replica::unreachable`, and of a snapshot (`MsgSnapshot`) also the outcome with
-    /// `Replica::snapshot_sent`. The store that belongs to a snapshot is read from the
-    /// replica while it is sent.
+    /// Queues a message without blocking. Returns false if the message is dropped, because there is
+    /// no connection or its queue is full.
+    ///
+    /// A later loss is reported with `Replica::unreachable`, and the outcome of a `MsgSnapshot`
+    /// with `Replica::snapshot_sent`. A snapshot's data is read from the replica while it is sent.
     fn send(&self, message: peer::Message) -> bool;
 
     /// Runs a task on the thread that sends and receives the messages. Without such a thread the
@@ -18,7 +18,7 @@ pub trait Peers: Send + Sync {
     fn spawn(&self, _task: BoxFuture<'static, ()>) {}
 }
 
-/// No connections: for a member that other members cannot reach.
+/// A transport that drops every message, for a member without peer connections.
 #[derive(Debug)]
 pub struct NoPeers;
 

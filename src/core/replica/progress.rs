@@ -13,8 +13,8 @@ use super::flush_lag::FlushLag;
 use super::stall::Vitals;
 use kat_proto::ids::{LogIndex, Term};
 
-/// The applied index, the bytes on their way to it, and the reads that wait for
-/// it. The applier moves it; all other threads read it.
+/// The applied index, the backlog of committed entries, and the calls that wait for an index. The
+/// applier advances the index; all other threads read it.
 #[derive(Default)]
 pub(super) struct Progress {
     applied: AtomicU64,
@@ -22,21 +22,21 @@ pub(super) struct Progress {
     term: AtomicU64,
     /// Bytes of committed entries that are not applied yet.
     backlog: AtomicUsize,
-    /// How many wait, so that the applier takes the lock only if there are any.
+    /// The number of waiting calls, so that the applier takes the lock only if there are any.
     waiting: AtomicUsize,
     waiters: Mutex<Waiters>,
     /// Notified when the term or the status changes, or a purge or a flush ends.
     changed: Notify,
-    /// Whether the other work of the member advances.
+    /// The liveness reports of the member's other threads, for the watchdog.
     pub(super) vitals: Vitals,
-    /// It has one more owner for each `LogHold`.
+    /// A reference count that has one more owner for each `LogHold`.
     pub(super) log_holds: Arc<()>,
     /// Whether the log's disk had space to spare at the last flush.
     pub(super) has_spare_disk: AtomicBool,
     pub(super) flush_lag: FlushLag,
 }
 
-/// The calls that wait, by the entry that each waits for and a number of its own.
+/// The calls that wait for the applied index, keyed by the awaited index and a unique number.
 #[derive(Default)]
 struct Waiters {
     waiting: BTreeMap<(LogIndex, u64), oneshot::Sender<()>>,
@@ -45,7 +45,7 @@ struct Waiters {
     is_abandoned: bool,
 }
 
-/// A call that waits for an entry.
+/// A call that waits until an entry is applied.
 struct Waiter<'a> {
     progress: &'a Progress,
     key: (LogIndex, u64),
@@ -53,7 +53,7 @@ struct Waiter<'a> {
 }
 
 impl Drop for Waiter<'_> {
-    /// Forgets a call that ends before its entry is applied: that entry may never come.
+    /// Unregisters a call that ends before its entry is applied, which may never happen.
     fn drop(&mut self) {
         let Progress { waiters, waiting, .. } = self.progress;
         if !self.reached.is_terminated() && waiters.lock().waiting.remove(&self.key).is_some() {
@@ -63,7 +63,7 @@ impl Drop for Waiter<'_> {
 }
 
 impl Progress {
-    /// A member that has applied so far.
+    /// Starts at the given applied index and term.
     pub(super) fn new(applied: LogIndex, term: Term) -> Progress {
         Progress {
             applied: AtomicU64::new(applied.0),
@@ -72,18 +72,18 @@ impl Progress {
         }
     }
 
-    /// The last entry applied.
+    /// Returns the index of the last applied entry.
     pub(super) fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::SeqCst))
     }
 
-    /// The term of that entry.
+    /// Returns the term of the last applied entry.
     pub(super) fn term(&self) -> Term {
         Term(self.term.load(Ordering::SeqCst))
     }
 
-    /// An entry was applied: wakes the calls that wait for it. True if it is the
-    /// first of its term.
+    /// Advances the applied index, and wakes the calls that wait for it. Returns true if the entry
+    /// is the first of its term.
     pub(super) fn on_applied(&self, index: LogIndex, term: Term) -> bool {
         self.applied.store(index.0, Ordering::SeqCst);
         let is_first = self.term.swap(term.0, Ordering::SeqCst) != term.0;
@@ -105,11 +105,11 @@ impl Progress {
         is_first
     }
 
-    /// Returns when the applied index has reached `index`, or the member has stopped before.
+    /// Waits until the applied index reaches `index`. Fails if the member stops first.
     pub(super) async fn reach(&self, index: LogIndex) -> Result<(), Unavailable> {
         if self.applied() < index
             && let Some(mut waiter) = self.wait_for(index)
-            // It may have been applied before the applier could see the waiter.
+            // The entry may have been applied before the applier could see the waiter.
             && self.applied() < index
         {
             (&mut waiter.reached).await.ok();
@@ -137,12 +137,12 @@ impl Progress {
         self.notify_all();
     }
 
-    /// Committed entries are on their way to the applier.
+    /// Adds `bytes` of newly committed entries to the applier's backlog.
     pub(super) fn expect(&self, bytes: usize) {
         self.backlog.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many of those bytes were applied.
+    /// Subtracts `bytes` of applied entries from the applier's backlog.
     pub(super) fn settle(&self, bytes: usize) {
         self.backlog.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -157,11 +157,10 @@ impl Progress {
         self.changed.notify_waiters();
     }
 
-    /// Returns when `is_so`, which is checked again after each notification.
+    /// Waits until `is_so` returns true. It is checked again after each notification.
     pub(super) async fn until(&self, mut is_so: impl FnMut() -> bool) {
         loop {
-            // Made before the check, so that no notification in between is
-            // missed.
+            // Created before the check, so that no notification in between is missed.
             let notified = self.changed.notified();
             if is_so() {
                 return;

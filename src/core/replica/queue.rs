@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Things in order, for one receiver. The receiver's file bounds it.
+/// A FIFO queue for one receiver. It has no limit of its own: the receiver's module bounds it.
 pub(super) struct Queue<T> {
     waiting: Mutex<Waiting<T>>,
     arrived: Condvar,
@@ -29,7 +29,7 @@ impl<T> Queue<T> {
         Queue { waiting: Mutex::new(waiting), arrived: Condvar::new() }
     }
 
-    /// Adds things at the end, and wakes the receiver.
+    /// Appends items, and wakes the receiver.
     pub(super) fn push(&self, things: Vec<T>) {
         if !things.is_empty() {
             self.add(things);
@@ -37,8 +37,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Adds things at the end without waking the receiver; the caller takes them
-    /// itself.
+    /// Appends items without waking the receiver, for a caller that will take them itself.
     pub(super) fn add(&self, mut things: Vec<T>) {
         let mut waiting = self.waiting.lock();
         if waiting.things.is_empty() {
@@ -48,20 +47,20 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Wakes the receiver though there is nothing to take.
+    /// Wakes the receiver without adding an item.
     pub(super) fn wake(&self) {
         self.waiting.lock().is_woken = true;
         self.arrived.notify_one();
     }
 
-    /// Nothing comes any more.
+    /// Closes the queue: no more items will be added.
     pub(super) fn end(&self) {
         self.waiting.lock().has_ended = true;
         self.arrived.notify_one();
     }
 
-    /// Waits for things, for [`Queue::wake`], or at most `patience`; false when
-    /// everything was taken and nothing comes any more.
+    /// Blocks until there are items, [`Queue::wake`] is called, or the timeout `patience` passes.
+    /// Returns false once the queue is closed and empty.
     pub(super) fn wait(&self, patience: Option<Duration>) -> bool {
         let mut waiting = self.waiting.lock();
         match patience {
@@ -75,14 +74,14 @@ impl<T> Queue<T> {
         !(waiting.things.is_empty() && waiting.has_ended)
     }
 
-    /// Waits at most so long, and tells whether [`Queue::wait`] would return at once.
+    /// Blocks for at most `limit`, and returns whether [`Queue::wait`] would now return at once.
     pub(super) fn is_ready_within(&self, limit: Duration) -> bool {
         let mut waiting = self.waiting.lock();
         self.arrived.wait_while_for(&mut waiting, |it| it.is_quiet(), limit);
         !waiting.is_quiet()
     }
 
-    /// Takes what there is.
+    /// Takes all queued items without blocking.
     pub(super) fn take(&self) -> Vec<T> {
         std::mem::take(&mut self.waiting.lock().things)
     }

@@ -7,20 +7,20 @@ use crate::store::Store;
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::peer;
 
-/// A store that has arrived, with the message of raft that it belongs to.
+/// A snapshot that was received and imported, with the raft message that announced it.
 pub struct Received {
-    /// The message, with the place that the store is as of.
+    /// The `MsgSnapshot`, with the index, term and members of the imported store.
     pub(super) message: peer::Message,
     pub(super) restored: Restored,
 }
 
-/// A store that takes the place of the old one.
+/// A store that was imported from a snapshot, and is ready to replace the member's store.
 pub struct Restored {
     pub(super) store: Store,
     pub(super) generation: u64,
-    /// The last entry that it holds.
+    /// The index of the last entry that the store has applied.
     pub(super) index: LogIndex,
-    /// The term of that entry.
+    /// The term of the last entry that the store has applied.
     pub(super) term: Term,
 }
 

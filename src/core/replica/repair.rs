@@ -1,8 +1,8 @@
-//! Changes the engines of a closed member to the store of another member.
+//! Replaces the store of a closed member with a copy of another member's store.
 //!
 //! - The member is closed while its store is replaced, so it neither votes nor acknowledges.
 //! - The source needs no quorum: its store holds only committed entries.
-//! - A crash before [`commit`] leaves the old store and the old log, and one after it the new ones.
+//! - A crash before [`commit`] leaves the old store and log; a crash after it leaves the new ones.
 //!
 //! The crate `upkeep` decides when these steps run.
 
@@ -23,49 +23,50 @@ use kat_proto::ids::{LogIndex, Term};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
-    /// The store, and not the log: the member can keep its id.
+    /// Only the store is damaged, so the member can keep its id.
     Store,
-    /// The log, and perhaps the store: the member may have forgotten a vote or an entry.
+    /// The log is damaged, and perhaps the store too. The member may have lost a vote or an entry.
     Log,
 }
 
-/// The facts of a log that has passed all checks.
+/// The metadata of a raft log that has passed all checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Intact {
     /// The ids of the cluster and the member.
     pub identity: Identity,
-    /// How the cluster began, if the log records it.
+    /// The origin of the cluster, if the log records it.
     pub history: Option<History>,
-    /// The index before the first entry. A store must hold at least this one.
+    /// The index before the log's first entry. A new store must have applied at least this index.
     pub cut: LogIndex,
     /// The generation of the store that the log names.
     pub generation: u64,
 }
 
-/// A durable store that fits the log, and is not in use yet.
+/// A store that was fetched for a repair. It is durable and fits the log, but is not in use yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Fetched {
-    /// Its generation.
+    /// The generation number of the engine that holds the store.
     pub generation: u64,
-    /// The last entry that it holds.
+    /// The index of the last entry that the store has applied.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// The term of the last entry that the store has applied.
     pub term: Term,
 }
 
-/// Keeps the log of a running member from being cut until it is dropped, while the disk has room.
+/// A guard that prevents the truncation of a running member's log, as long as the disk has room.
 pub struct LogHold {
     _count: Arc<()>,
 }
 
 impl Replica {
-    /// Tells whether the start has taken the end of the raft log for a torn write.
+    /// Whether the start removed the end of the raft log as a torn write.
     #[doc(hidden)]
     pub fn was_log_torn(&self) -> bool {
         self.shared().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
     }
 
-    /// Keeps the entries that a member needs after it has fetched this store.
+    /// Prevents the truncation of the log, whose entries another member needs after it has fetched
+    /// this member's store.
     #[doc(hidden)]
     pub fn hold_log(&self) -> LogHold {
         LogHold { _count: Arc::clone(&self.shared().progress.log_holds) }
@@ -89,7 +90,7 @@ pub fn diagnose(engines: &Engines) -> Fault {
     }
 }
 
-/// Checks a log without its store. It changes nothing.
+/// Checks a log without its store, and returns its metadata. It changes nothing.
 ///
 /// # Errors
 /// The log is damaged.
@@ -100,8 +101,8 @@ pub fn intact(log: &Arc<dyn Engine>) -> Result<Intact, Unusable> {
     Ok(Intact { identity, history: History::read(&**log), cut, generation })
 }
 
-/// Writes the stream of another member's store into the next generation. The log must be
-/// [`intact`]; neither it nor its store changes.
+/// Imports another member's store from `stream` into the next generation. The log must be
+/// [`intact`]; neither the log nor the current store changes.
 ///
 /// # Errors
 /// The stream is incomplete, damaged or too new, or its store does not fit the log. Nothing of it
@@ -129,15 +130,15 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<Fetched, Unusable>
     fill().inspect_err(|_why| states.remove(generation))
 }
 
-/// Makes a fetched store that of the member, with one synced batch in the log. The next start
-/// removes the old store.
+/// Switches the member to a fetched store, with one synced batch in the log. The next start removes
+/// the old store.
 ///
 /// # Errors
 /// The log cannot be written.
 pub fn commit(engines: &Engines, fetched: &Fetched) -> Result<(), Unusable> {
     let Fetched { generation, index, term } = *fetched;
     let batch = consensus::rebase(&*engines.log, (index, term), generation).map_err(damaged)?;
-    // Apart: only an ordinary write also names the new store for earlier releases.
+    // A separate write: only an ordinary write also names the new store for earlier releases.
     engines.log.resume(Batch::default()).map_err(damaged)?;
     engines.log.write_synced(batch);
     Ok(())

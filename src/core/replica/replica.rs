@@ -25,12 +25,11 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// How long a member waits for its own store before it says of a lease that
-/// there is none; etcd's number, but for a lease that is being revoked, for which
-/// etcd waits without a limit.
+/// How long a lease call waits for this member's store to catch up before it reports a lease as
+/// missing. The value is etcd's, but etcd waits without a limit for a lease that is being revoked.
 const LEASE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A running member; cheap to clone.
+/// A handle to a running member; cheap to clone.
 #[derive(Clone)]
 pub struct Replica {
     shared: Arc<Shared>,
@@ -45,7 +44,7 @@ impl Replica {
         &self.shared
     }
 
-    /// The cluster and the member.
+    /// Returns the cluster id and the member id.
     pub fn identity(&self) -> Identity {
         self.shared.identity
     }
@@ -55,25 +54,25 @@ impl Replica {
         self.shared.former_clusters.contains(&id)
     }
 
-    /// How the cluster began, if this member knows it.
+    /// Returns the origin of the cluster, if this member knows it.
     #[doc(hidden)]
     pub fn history(&self) -> Option<History> {
         self.shared.history.get()
     }
 
-    /// Stores the history of the leader where this member does not know its own. This blocks.
+    /// Stores the leader's history, if this member's own is unknown or incomplete. This blocks.
     #[doc(hidden)]
     pub fn adopt_history(&self, history: History) {
         self.shared.history.adopt(history);
     }
 
-    /// Adds the first applied command to the history. This blocks.
+    /// Adds the checksum of the cluster's first applied command to the history. This blocks.
     #[doc(hidden)]
     pub fn complete_history(&self) {
         self.shared.history.complete(self.shared.progress.applied());
     }
 
-    /// The store, to read.
+    /// Returns read access to the store.
     pub fn reader(&self) -> &Reader {
         &self.shared.reader
     }
@@ -83,31 +82,30 @@ impl Replica {
         self.shared.status()
     }
 
-    /// The writes that the archive does not have yet.
+    /// Returns the journal of recent writes that the archive does not have yet.
     #[doc(hidden)]
     pub fn journal(&self) -> &Journal {
         &self.shared.journal
     }
 
-    /// What it counts.
+    /// Returns the member's metrics.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// Proposals that wait for their answer.
+    /// Returns the number of proposals that await their outcome, except membership changes.
     pub fn pending(&self) -> usize {
         self.shared.pending.len()
     }
 
-    /// How much of its log the members have, as a raft leader knows it; `None`
-    /// elsewhere.
+    /// Returns the match index of each member; `None` unless this member is the leader.
     pub async fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
         let (answer, matched) = oneshot::channel();
         self.shared.inbox.push(Input::Matched(answer));
         matched.await.ok().flatten()
     }
 
-    /// The last entry of the raft log, which may not be committed, and its term; `None` if the
+    /// Returns the index and term of the last log entry, which may not be committed; `None` if the
     /// member stops.
     pub async fn last_log_entry(&self) -> Option<(LogIndex, Term)> {
         let (answer, last) = oneshot::channel();
@@ -121,41 +119,42 @@ impl Replica {
         self.shared.crash.wait().await.clone()
     }
 
-    /// Returns that reason without waiting.
+    /// Returns the disk failure or panic that has stopped the member, if any, without waiting.
     #[doc(hidden)]
     pub fn crash_reason(&self) -> Option<Panic> {
         self.shared.crash.reason().cloned()
     }
 
-    /// Runs work on the member's engines unless it has crashed. A panic crashes it.
+    /// Runs `work` on the member's engines. A panic in it crashes the member. Returns `None` if the
+    /// member has crashed, now or earlier.
     #[doc(hidden)]
     pub fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         self.shared.contain(work)
     }
 
-    /// Tells whether dropping this handle closes the store.
+    /// Whether this is the last handle, so that dropping it closes the store.
     #[doc(hidden)]
     pub fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.shared) == 1
     }
 
-    /// Returns when this member was removed from its cluster.
+    /// Waits until this member has been removed from its cluster.
     pub async fn removed(&self) {
         let shared = &self.shared;
         shared.progress.until(|| shared.reader.was_removed(shared.identity.member)).await;
     }
 
-    /// Asks for the index behind which a read sees everything acknowledged.
+    /// Requests a read index: once that index is applied, a read sees every acknowledged write.
     pub fn read_index(&self) -> oneshot::Receiver<LogIndex> {
         let (answer, index) = oneshot::channel();
         self.shared.inbox.read(answer);
         index
     }
 
-    /// Returns when a read of the store is linearizable; that of an only member is at once.
+    /// Waits until a read of the store is linearizable. A cluster of one member does not wait.
     ///
     /// # Errors
-    /// No raft leader, or none that answers in time; a member that stops.
+    /// There is no leader, the leader does not respond in time, or the member is stopping.
     pub async fn linearize(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
         if shared.only_member.holds(shared.progress.applied()) {
@@ -180,8 +179,8 @@ impl Replica {
         self.applied_within(index, shared.timings.request_timeout).await.is_ok()
     }
 
-    /// Does the same as [`Replica::linearize`] once for all reads that have arrived on this thread.
-    /// It spawns a task, so the caller's runtime must be running.
+    /// Waits like [`Replica::linearize`], but shares one wait among all reads that have arrived on
+    /// this thread. It spawns a task, so the caller's runtime must be running.
     #[doc(hidden)]
     pub async fn linearize_in_group(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
@@ -211,13 +210,13 @@ impl Replica {
         self.applied_within(index, self.shared.timings.request_timeout).await
     }
 
-    /// Waits until an entry is applied, for a limited time.
+    /// Waits for at most `limit` until the entry at `index` is applied.
     async fn applied_within(&self, index: LogIndex, limit: Duration) -> Result<(), Unavailable> {
         let reached = self.shared.clock.timeout(limit, self.shared.progress.reach(index)).await;
         reached.unwrap_or(Err(Unavailable::TimedOut))
     }
 
-    /// Why a call failed; `before` is the status when it began.
+    /// Returns the reason why a read got no read index. `before` is the status when the read began.
     fn why_not(&self, before: Status) -> Unavailable {
         let now = self.status();
         if self.shared.inbox.is_closed() {
@@ -229,16 +228,15 @@ impl Replica {
         }
     }
 
-    /// Returns when the applied index has reached `index`, or the member has stopped.
+    /// Waits until the applied index has reached `index`, or the member has stopped.
     pub async fn applied(&self, index: LogIndex) {
         self.shared.progress.reach(index).await.ok();
     }
 
-    /// Returns once the member leads or knows a leader, and its store has
-    /// applied the first entry of that leader's term.
+    /// Waits until the member knows a leader, and has applied the first entry of its term.
     ///
     /// # Errors
-    /// That this does not come about in time; a member that stops.
+    /// The request timeout passes first, or the member is stopping.
     pub async fn ready(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
         let is_ready = || {
@@ -257,51 +255,53 @@ impl Replica {
         }
     }
 
-    /// A gRPC stream's watchers.
+    /// Creates an empty set of watchers for one gRPC watch stream.
     pub fn watch(&self, options: WatchOptions) -> WatchStream {
         self.shared.watchers.stream(options)
     }
 
-    /// Watchers and watch streams alive.
+    /// Returns the number of live watchers, and the number of watch streams.
     pub fn watchers(&self) -> (u64, u64) {
         self.shared.watchers.counts()
     }
 
-    /// Watchers that read history, and revisions that streams have yet to tell.
+    /// Returns the number of watchers that are catching up from history, and the number of revision
+    /// notifications that wait for delivery.
     pub fn watchers_lag(&self) -> (u64, u64) {
         self.shared.watchers.lag()
     }
 
-    /// Events sent to watchers.
+    /// Returns the total number of events sent to watchers.
     pub fn events_sent(&self) -> u64 {
         self.shared.watchers.told()
     }
 
-    /// The name of [`Replica::events_sent`] in release fe73450.
+    /// An alias of [`Replica::events_sent`], kept for users of release fe73450.
     pub fn events_told(&self) -> u64 {
         self.events_sent()
     }
 
-    /// Renews a lease: its TTL, or 0 if there is no such lease (any more).
+    /// Renews a lease. Returns its TTL in seconds, or 0 if it does not exist or has expired.
     ///
     /// Only the raft leader renews leases; the API forwards renewals to it.
     ///
     /// # Errors
-    /// This member does not lead, or its store does not catch up in time.
+    /// This member is not the leader, or its store does not catch up in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Failure> {
         let term = self.keep_clock().await?;
         let ttl = self.renew(id).await?;
         if ttl == 0 {
             self.lease_ended(id).await;
         }
-        // A client gives a lease up for good when it hears that it is gone. A former leader
-        // does not know the leases that its successor has granted.
+        // A client abandons a lease for good when it is reported missing. A deposed leader does not
+        // know the leases that its successor has granted.
         self.confirm_leadership(term).await?;
         Ok(ttl)
     }
 
-    /// The same for a client of another member, which waits by itself for the end of an
-    /// expired lease ([`Replica::lease_ended`]): it has few calls to this one at a time.
+    /// Renews a lease for a client of another member. That member itself waits for the removal of
+    /// an expired lease ([`Replica::lease_ended`]), because it has few concurrent calls to the
+    /// leader.
     ///
     /// # Errors
     /// As for [`Replica::keep_alive`].
@@ -312,10 +312,10 @@ impl Replica {
         Ok(ttl)
     }
 
-    /// Whether a user may renew a lease, by the raft leader's state.
+    /// Whether `user` has the permissions to renew a lease, according to the leader's store.
     ///
     /// # Errors
-    /// This member does not lead.
+    /// This member is not the leader.
     #[doc(hidden)]
     pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
         let (shared, reader) = (&self.shared, self.reader());
@@ -344,20 +344,19 @@ impl Replica {
         Ok(renewed.unwrap_or(0))
     }
 
-    /// Returns when an expired lease and its keys are gone from this store: its client hears
-    /// of it then. When many leases expire at once that takes long, and other leases of the
-    /// client may wait behind this one, which nothing can save. So it returns after a while in
-    /// any case.
+    /// Waits until an expired lease and its keys are deleted from this store, before its client is
+    /// told. The wait is limited to one second: when many leases expire at once the deletion is
+    /// slow, and renewals of the client's other leases may be queued after this hopeless one.
     pub async fn lease_ended(&self, id: LeaseId) {
         if let Some(end) = self.shared.lessor.end_of(id) {
             self.shared.clock.timeout(LEASE_PATIENCE, end.cancelled()).await;
         }
     }
 
-    /// What is left of a lease; `None` if there is no such lease.
+    /// Returns a lease's granted TTL and remaining time; `None` if there is no such lease.
     ///
     /// # Errors
-    /// This member does not lead, or its store does not catch up in time.
+    /// This member is not the leader, or its store does not catch up in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<Remaining>, Failure> {
         let term = self.keep_clock().await?;
         self.catch_up().await?;
@@ -366,8 +365,8 @@ impl Replica {
         Ok(remaining)
     }
 
-    /// Returns once this member keeps the clock of leases, which a raft leader
-    /// does as soon as it has applied the first entry of its term. Returns that term.
+    /// Waits until this leader times the leases, which starts when it has applied the first entry
+    /// of its term. Returns that term, or fails if this member is not the leader.
     async fn keep_clock(&self) -> Result<Term, Unavailable> {
         let shared = &self.shared;
         let decided = || shared.lessor.leads() || !shared.status.lock().is_leader;
@@ -379,8 +378,8 @@ impl Replica {
         if shared.lessor.leads() { Ok(term) } else { Err(Unavailable::NoLeader) }
     }
 
-    /// Makes sure that this member still led when it was called, without a break since `term`.
-    /// One that was paused may not know of its successor, which goes by its own clock.
+    /// Confirms with a ReadIndex round that this member has been the leader continuously since
+    /// `term`. A paused leader may not know of its successor, which times leases by its own clock.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Unavailable> {
         let shared = &self.shared;
         if shared.only_member.holds(shared.progress.applied()) {
@@ -392,30 +391,31 @@ impl Replica {
         if has_answer && leads { Ok(()) } else { Err(Unavailable::LeaderChanged) }
     }
 
-    /// Returns when this member knows a raft leader other than `leader`.
+    /// Waits until this member knows a leader other than `leader`.
     pub async fn led_by_other(&self, leader: MemberId) {
         let shared = &self.shared;
         let is_other = || shared.status.lock().leader.is_some_and(|now| now != leader);
         shared.progress.until(is_other).await;
     }
 
-    /// Returns once everything is applied that is committed now.
+    /// Waits until the current commit index is applied, for at most `LEASE_PATIENCE`.
     async fn catch_up(&self) -> Result<(), Unavailable> {
         self.applied_within(self.status().commit, LEASE_PATIENCE).await
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     pub fn lease_count(&self) -> usize {
         self.shared.lessor.count()
     }
 
-    /// Leases, soonest expiry first where this member leads.
+    /// Returns the ids of all leases. On the leader they are ordered by expiry, the soonest first.
     pub fn leases(&self) -> Vec<LeaseId> {
         self.shared.lessor.ids()
     }
 
-    /// The user of a token, and the auth revision at which the token was found valid. A token
-    /// may come sooner than the entry that made it, whose index it ends with.
+    /// Returns the user of a valid auth token, and the auth revision at which it was validated. A
+    /// token ends with the index of the entry that created it, so this waits until that entry is
+    /// applied.
     pub async fn user_of(&self, token: &str, ttl: Duration) -> Option<(String, u64)> {
         let (_, index) = token.rsplit_once('.')?;
         let index = LogIndex(index.parse().ok()?);
@@ -430,15 +430,15 @@ impl Replica {
         (password == current).then_some((user, auth_revision))
     }
 
-    /// Returns when a compaction at `revision` has given its space back here.
+    /// Waits until this member has purged the rows of the compaction at `revision`.
     pub async fn purged(&self, revision: i64) {
         let shared = &self.shared;
         let is_purged = || shared.reader.purged_revision() >= revision || shared.inbox.has_ended();
         shared.progress.until(is_purged).await;
     }
 
-    /// Compacts the engine in the background of traffic; returns when done. Returns false if the
-    /// disk has too little space for that.
+    /// Compacts the engine's files while requests continue, and waits until that is done. Returns
+    /// false if the disk has too little space.
     pub async fn defragment(&self) -> bool {
         let reader = self.shared.reader.clone();
         // This may take hours, so it has a thread of its own.
@@ -453,8 +453,8 @@ impl Replica {
         is_done
     }
 
-    /// Resets the sizes to what the rows need, as if the files had no free pages. Returns when
-    /// done.
+    /// Resets the reported database size to the size of the rows, as if the files had no free
+    /// pages. Waits until the applier has done so.
     pub async fn settle(&self) {
         let (settled, when) = oneshot::channel();
         self.shared.settling.lock().push(settled);
@@ -468,14 +468,14 @@ impl Replica {
         }
     }
 
-    /// Hands raft leadership to a member.
+    /// Starts a leadership transfer to the member `to`, without waiting for it.
     pub fn transfer_leader(&self, to: MemberId) {
         self.shared.inbox.push(Input::Transfer(to));
     }
 
-    /// Hands raft leadership to another voter, if this member leads and one answers.
-    /// Returns when this member has passed on what the others still proposed to it, or after
-    /// an election timeout.
+    /// Transfers leadership to another voter, if this member is the leader and a voter responds.
+    /// Waits up to an election timeout for the new leader, and one more heartbeat interval to
+    /// forward the proposals that followers still send here.
     pub async fn hand_over(&self) {
         let shared = &self.shared;
         let (answer, has_begun) = oneshot::channel();
@@ -492,13 +492,13 @@ impl Replica {
         }
     }
 
-    /// Takes a message of another member, whose encoding has so many bytes. Waits while
-    /// too many of them wait for the driver.
+    /// Queues another member's message, whose encoded size is `bytes`, for the driver. Waits while
+    /// the driver's queue is full.
     pub async fn receive(&self, message: peer::Message, bytes: usize) {
         let inbox = &self.shared.inbox;
         let mut message = Some(message);
         while let Some(given) = message.take() {
-            // Made before the attempt, so that no notification in between is missed.
+            // Created before the attempt, so that no notification in between is missed.
             let space = inbox.space();
             message = inbox.receive(given, bytes);
             if message.is_some() {
@@ -507,23 +507,24 @@ impl Replica {
         }
     }
 
-    /// Messages to a member were lost after they had been sent.
+    /// Reports to raft that messages to `member` were lost after the transport had accepted them.
     pub fn unreachable(&self, member: MemberId) {
         self.shared.inbox.push(Input::Unreachable(member));
     }
 
-    /// The process of a member has ended. If that is a mistake, nothing is lost.
+    /// Reports that the process of `member` has exited, which speeds up the election if it was the
+    /// leader. A false report is harmless.
     pub fn gone(&self, member: MemberId) {
         self.shared.inbox.push(Input::Gone(member));
     }
 
-    /// A snapshot for a member has arrived there, or will not.
+    /// Reports to raft whether a snapshot has arrived at the member `to`, or has failed.
     pub fn snapshot_sent(&self, to: MemberId, has_arrived: bool) {
         self.shared.inbox.push(Input::SnapshotSent(to, has_arrived));
     }
 
-    /// Returns the members once they are others than `known`, and `None` when the replica has
-    /// stopped. A later look could find the known ones again.
+    /// Waits until the member list differs from `known`, and returns it; `None` if the member has
+    /// stopped. The list is returned because a later read could find `known` again.
     pub async fn members_changed(&self, known: &[Member]) -> Option<Vec<Member>> {
         let (shared, mut found) = (&self.shared, None);
         let is_over = || {

@@ -7,18 +7,17 @@
 //!                               entries for followers that are far behind (fetcher)
 //! ```
 //!
-//! The driver has a thread for its clock and for rare inputs, but a turn may run on
-//! another thread: the writer runs one after each sync, which takes all proposals
-//! that arrived meanwhile. The writer also applies small batches itself, so that
-//! a single put changes threads twice: caller, writer, caller. Larger batches go
-//! to the applier, while the writer syncs the next ones. The thread of the
-//! connections to other members runs the turns for their messages, so that a
-//! follower answers a heartbeat without a change of threads.
+//! The driver has a thread for its ticks and for rare inputs, but a turn may run on another thread.
+//! The writer runs a turn after each sync, which takes all proposals that arrived meanwhile. The
+//! writer also applies small batches itself, so that a single put changes threads only twice:
+//! caller, writer, caller. Larger batches go to the applier, while the writer syncs the next ones.
+//! The thread of the peer connections runs the turns for peer messages, so that a follower answers
+//! a heartbeat without a change of threads.
 //!
 //! - The driver's lock is held for a turn, and a turn waits for no sync. It may
 //!   read the term of an old entry from the disk, or wait for the store's lock.
-//! - What a turn leaves to do is handed on before the lock is released, and
-//!   taken under the applier's, so that it stays in order.
+//! - A turn's output is queued before the driver's lock is released, and committed entries are
+//!   dequeued under the applier's lock, so they stay in order.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -50,11 +49,11 @@ use crate::store::stock::Limits;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::MessageType;
 
-/// How long a stop waits without progress, and how long if the member is stuck already.
+/// How long a stop waits without progress. `STUCK_STOP_TIMEOUT` is for an already stuck member.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member with its threads.
+/// A running member, with the threads that it owns.
 pub struct Running {
     shared: Arc<Shared>,
     driver: JoinHandle<Option<()>>,
@@ -67,16 +66,16 @@ pub struct Running {
 }
 
 impl Running {
-    /// Its handle.
+    /// Returns a handle to the member.
     pub fn replica(&self) -> Replica {
         Replica::new(self.shared.clone())
     }
 
-    /// Stops the threads and flushes the state, so that a restart replays
-    /// nothing. Blocks until done, or until that makes no progress: then the member counts as
-    /// crashed, and a thread that is stuck keeps the engines open until it returns.
+    /// Stops the threads and flushes the store, so that a restart replays nothing. Blocks until
+    /// done. If the stop makes no progress, the member counts as crashed, and a stuck thread keeps
+    /// the engines open until it returns.
     pub fn stop(self) {
-        // The threads of connections take no part in this.
+        // A stall of a connection thread does not delay the stop.
         let delays = |part| !matches!(part, Part::Peers | Part::Listeners | Part::Clients);
         let stall = self.replica().stall().filter(|stall| delays(stall.part));
         let shared = self.shared.clone();
@@ -119,7 +118,7 @@ impl Running {
     }
 }
 
-/// Opens a member and starts its threads. `peers` takes its messages to the others.
+/// Opens a member and starts its threads. `peers` sends its messages to the other members.
 ///
 /// # Errors
 /// A damaged log or store.
@@ -132,7 +131,7 @@ pub fn start(
     start_with_limits(engines, clock, peers, options, Limits::default())
 }
 
-/// Does the same as [`start`], with the limits for entries of etcd.
+/// Starts a member like [`start`], and applies entries in etcd's format under `limits`.
 pub fn start_with_limits(
     engines: Engines,
     clock: Arc<dyn Clock>,
@@ -176,32 +175,32 @@ pub fn start_with_limits(
     })
 }
 
-/// Driver and applier, which several threads may run.
+/// The state that the member's threads share: the driver and the applier, which several may run.
 struct Threads {
     driver: Mutex<Driver>,
     applier: Mutex<Applier>,
-    /// A store for the applier. What is committed behind it is queued later.
+    /// A snapshot's store for the applier to install. It is set before later entries are queued.
     restored: Mutex<Option<Restored>>,
     peers: Arc<dyn Peers>,
     fetches: Arc<Queue<Fetch>>,
     shared: Arc<Shared>,
 }
 
-/// What the thread that ran a turn of the driver does next.
+/// The next step for the thread that has run a turn of the driver.
 struct Turn {
-    /// How long the driver has nothing to do unless an input comes in.
+    /// How long the driver is idle unless an input arrives.
     idle_for: Duration,
     /// Whether this thread applies the committed entries, because they are small.
     apply_here: bool,
 }
 
-/// Bytes of committed entries that the writer applies itself rather than wake
-/// another thread for them: a few small commands.
+/// The maximum bytes of committed entries that the writer applies itself instead of waking the
+/// applier: a few small commands.
 const APPLIED_BY_WRITER_MAX: usize = 2048;
 
 impl Threads {
-    /// Runs one turn of the driver with these inputs. Entries of at most `small` bytes
-    /// are applied by the caller.
+    /// Runs one turn of the driver on `inputs`. If it commits at most `small` bytes of entries, the
+    /// caller must apply them.
     fn turn(
         &self,
         mut driver: MutexGuard<'_, Driver>,
@@ -222,8 +221,8 @@ impl Threads {
         let mut inputs = inputs(&shared.inbox);
         let now = shared.now();
         if driver.patience(now).is_zero() {
-            // A tick takes the proposals that were left to the writer, whose disk may stand still.
-            // The other members commit them, and that shows that another one should lead.
+            // A tick takes the proposals that were left to the writer, whose disk may hang. The
+            // followers commit them, which shows that leadership should be transferred.
             inputs.extend(shared.inbox.take_all());
         }
         let outbox = driver.turn(inputs, now);
@@ -259,7 +258,7 @@ impl Threads {
         let mut patience = Duration::ZERO;
         while !inbox.has_ended() {
             inbox.await_inputs(patience);
-            // A read of a client fails on a thread that does not belong to the member.
+            // A client's read may meet a disk failure on a thread that the member does not own.
             if let Some(reason) = self.shared.reader.disk_failure() {
                 self.shared.crash.record(&reason);
             }
@@ -289,8 +288,8 @@ impl Threads {
         }
     }
 
-    /// Runs a turn on the thread of the connections. That thread applies nothing: a small entry
-    /// may delete a million keys, and heartbeats must not wait for it.
+    /// Runs a turn on the thread of the peer connections. That thread applies nothing: a small
+    /// entry may delete a million keys, and heartbeats must not wait for it.
     fn turn_for_peers(&self) {
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
         // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
@@ -299,8 +298,8 @@ impl Threads {
         }
     }
 
-    /// Applies what is committed, unless the applier is running: then it takes
-    /// these entries too.
+    /// Applies the committed entries on the writer's thread, unless the applier's thread is running
+    /// and will take them.
     fn apply_small(&self) {
         let Some(mut applier) = self.applier.try_lock() else { return };
         let vitals = &self.shared.progress.vitals;
@@ -312,9 +311,9 @@ impl Threads {
         }
     }
 
-    /// Applies what is committed, to the store that belongs to it.
+    /// Applies the queued committed entries, after installing any store from a snapshot.
     fn apply_committed(&self, applier: &mut Applier) {
-        // In this order: entries behind a new store are queued after it.
+        // Take the entries first: those that follow a snapshot are queued after its store is set.
         let entries = self.shared.committed.take();
         self.shared.contain(|| {
             if let Some(restored) = self.restored.lock().take() {
@@ -333,7 +332,7 @@ impl Threads {
     }
 
     fn apply(&self, flushes: &Queue<()>) {
-        // The last run may have left a compaction unfinished, and no entry may come for long.
+        // A purge may be unfinished from before the restart, and no entry may come for long.
         let mut patience = Some(Duration::ZERO);
         while self.shared.committed.wait(patience) {
             let mut applier = self.applier.lock();
@@ -343,13 +342,13 @@ impl Threads {
                 flushes.wake();
             }
         }
-        // A store may have arrived with the end: the log names it already.
+        // A snapshot may have arrived just before the stop, and the log already names its store.
         self.apply_committed(&mut self.applier.lock());
     }
 }
 
-/// Runs turns on the thread of the connections. It is a task of its own, so that messages which
-/// arrive together share a turn.
+/// Runs turns of the driver on the thread of the peer connections. It is a separate task, so that
+/// messages which arrive together share a turn.
 async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
     loop {
         inbox.await_messages().await;
@@ -357,7 +356,7 @@ async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
             Some(member) => member.turn_for_peers(),
             None => return,
         }
-        // The connections send and receive now, however many inputs the clients have.
+        // Let the peer connections send and receive, however many inputs clients produce.
         tokio::task::yield_now().await;
     }
 }
@@ -412,7 +411,7 @@ mod tests {
     use crate::replica::{NoPeers, SystemClock};
     use kat_proto::kat::peer::Message;
 
-    /// The other voters, which answer at once.
+    /// A mock of the other voters, which respond at once.
     #[derive(Default)]
     struct Followers {
         inbox: OnceLock<Inbox>,

@@ -1,12 +1,12 @@
-//! The part of a scrub that works on one member: reads its files, drops damaged segments, and
-//! hashes its keys at a mark.
+//! The local part of a scrub: verifies this member's files, drops damaged log segments, and hashes
+//! its keys at a mark, the log entry at which all members hash.
 //!
 //! ```text
 //!   keys ──▶ tables ──▶ large values ──▶ segments
 //! ```
 //!
 //! The hash is first, because a purge waits for it; it counts only if the store is intact. Segments
-//! are last: a dropped one leaves the store as the only copy of its entries.
+//! are last, because dropping one leaves the store as the only copy of its entries.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,25 +18,26 @@ use crate::engine::{Flaw, Throttle, tolerate};
 use crate::store::{Caller, Digest, Mark, mark_request};
 use kat_proto::ids::LogIndex;
 
-/// How often, and with which pause, the log is asked to drop a damaged segment.
+/// How many times a scrub tries to truncate the log past a damaged segment, `DROP_PAUSE` apart.
 const DROP_ATTEMPTS: usize = 40;
 const DROP_PAUSE: Duration = Duration::from_millis(250);
 
-/// The result of reading a member.
+/// The result of scrubbing one member's files.
 #[derive(Debug, Default)]
 pub struct Scrubbed {
-    /// The flaw of the store. Nothing else was read then.
+    /// The damage found in the store. If there is any, the log was not checked.
     pub store: Option<Flaw>,
-    /// The flaw of the log that remains.
+    /// Damage in the log that truncation could not remove.
     pub log: Option<Flaw>,
-    /// The damage of a segment that was dropped.
+    /// A description of the damage in a log segment that the scrub has dropped.
     pub dropped: Option<String>,
-    /// The checksums at the mark.
+    /// The store's checksums at the mark; `None` without a mark, or if the store is damaged.
     pub digest: Option<Digest>,
 }
 
 impl Replica {
-    /// Proposes a mark, and waits until it is applied. The cluster has finished any migration.
+    /// Proposes a mark, the entry at which all members hash their stores, and waits until it is
+    /// applied. The cluster must have finished any migration.
     #[doc(hidden)]
     pub async fn propose_mark(&self) -> Result<(), Failure> {
         match self.propose(&Caller::default(), mark_request()).await {
@@ -46,13 +47,14 @@ impl Replica {
         }
     }
 
-    /// Makes the member keep its newest mark from now on. The caller must keep taking them.
+    /// Makes the member keep its newest scrub mark from now on. The caller must keep taking the
+    /// marks, because a kept mark blocks purges.
     #[doc(hidden)]
     pub fn expect_marks(&self) {
         self.shared().scrubs.has_taker.store(true, Ordering::SeqCst);
     }
 
-    /// Waits for a mark, and takes it. Cancelling loses none.
+    /// Waits for a scrub mark, and takes it. Cancel-safe.
     #[doc(hidden)]
     pub async fn next_mark(&self) -> Mark {
         let scrubs = &self.shared().scrubs;
@@ -64,7 +66,7 @@ impl Replica {
         }
     }
 
-    /// Returns the entry of the newest mark that this member has kept.
+    /// Returns the log index of the newest scrub mark that this member has kept.
     #[doc(hidden)]
     pub fn last_mark(&self) -> LogIndex {
         LogIndex(self.shared().scrubs.last_mark.load(Ordering::SeqCst))
@@ -80,12 +82,12 @@ impl Replica {
         self.reader().disk_bytes() + log + keys + if split == 0 { 0 } else { all }
     }
 
-    /// Reads the member from its disk, and hashes its keys at a mark. This blocks. Returns `None`
-    /// if the member has crashed.
+    /// Verifies the member's files, and hashes its keys at `mark`. This blocks. Returns `None` if
+    /// the member has crashed.
     #[doc(hidden)]
     pub fn scrub(&self, mark: Option<Mark>, throttle: &mut Throttle<'_>) -> Option<Scrubbed> {
         self.contain(|| {
-            // The tables report the damage that the hash meets.
+            // Damage that the hash meets is reported by the check of the tables.
             let digest = mark.and_then(|mark| tolerate(|| mark.digest(throttle)).ok()?);
             let scrubbed = self.scrub_files(throttle);
             Scrubbed { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
@@ -108,14 +110,15 @@ impl Replica {
         scrubbed
     }
 
-    /// Has the log cut at the applied entry, if that is at least `last`.
+    /// Flushes the store and requests a truncation of the log at the applied index, if that index
+    /// is at least `last`.
     fn cut_log_after(&self, last: LogIndex) {
         let shared = self.shared();
         let applied = shared.progress.applied();
         if applied >= last {
             shared.reader.flush();
-            // A log without free space keeps nothing for other members. It is cut at the durable
-            // index before the newest one, so that index is reported twice.
+            // Reporting no free space makes the log keep nothing for other members. The log is
+            // truncated at the second-newest durable index, so that index is reported twice.
             (0..2).for_each(|_| shared.inbox.push(Input::Durable(applied, 0)));
         }
     }

@@ -44,17 +44,17 @@ pub(super) struct Shared {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reader: Reader,
     pub(super) store_options: store::Options,
-    /// The engines of the store: a snapshot is written into a new one.
+    /// The generations of the store's engine. Each snapshot is imported into a new generation.
     pub(super) generations: Arc<dyn Generations>,
-    /// The engine that the store uses.
+    /// The number of the generation that the store uses.
     pub(super) generation: AtomicU64,
-    /// The last one that was made.
+    /// The highest generation number that has been assigned.
     pub(super) last_generation: AtomicU64,
     pub(super) inbox: Inbox,
     pub(super) committed: Queue<Committed>,
     pub(super) admission: Admission,
     pub(super) pending: Pending,
-    /// The work of the log and the applier that no command has been charged for yet.
+    /// The CPU time of the writer and the applier that no command has been charged for yet.
     pub(super) write_meter: Meter,
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,
@@ -64,7 +64,7 @@ pub(super) struct Shared {
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,
     pub(super) counters: Counters,
-    /// As of the driver's last turn; the applied index is in `progress`.
+    /// The raft state after the driver's last turn. The applied index is in `progress`.
     pub(super) status: Mutex<Status>,
     /// Whether reads may be served without asking other members.
     pub(super) only_member: OnlyMember,
@@ -73,9 +73,9 @@ pub(super) struct Shared {
     pub(super) crash: Crash,
 }
 
-/// Whether this member leads, and the cluster has no other one. Then everything that
-/// was acknowledged has been applied here, once the first entry of its term is
-/// applied. A learner could acknowledge what this member has not applied yet.
+/// The applied index from which reads are linearizable without a ReadIndex round. It is set only
+/// while this leader is the cluster's only member, which has then applied every acknowledged write.
+/// Even a learner rules that out, as it could acknowledge a write that is not applied here yet.
 pub(super) struct OnlyMember(AtomicU64);
 
 const NOT_ALONE: u64 = u64::MAX;
@@ -85,25 +85,25 @@ impl OnlyMember {
         OnlyMember(AtomicU64::new(NOT_ALONE))
     }
 
-    /// It leads as the only member since `floor`, or does not.
+    /// Sets the index from which this leader is the only member; `None` if it is not.
     pub(super) fn set(&self, floor: Option<LogIndex>) {
         self.0.store(floor.map_or(NOT_ALONE, |floor| floor.0), Ordering::SeqCst);
     }
 
-    /// Whether a store that has applied so far has all that was acknowledged.
+    /// Whether a store at the index `applied` is known to have every acknowledged write.
     pub(super) fn holds(&self, applied: LogIndex) -> bool {
         applied.0 >= self.0.load(Ordering::SeqCst)
     }
 }
 
 impl Shared {
-    /// The time.
+    /// Returns the member's monotonic time.
     pub(super) fn now(&self) -> Duration {
         self.clock.now()
     }
 
-    /// Runs work of a thread of the member. After a crash it returns `None`, the threads end,
-    /// and all callers get an error.
+    /// Runs `work` on a thread of the member, and catches a panic. After a crash it returns `None`,
+    /// the threads exit, and all callers get an error.
     pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let done = self.crash.contain(work);
         if done.is_none() {

@@ -1,5 +1,4 @@
-//! Snapshots between members: a store that a raft leader has sent takes the place of the
-//! store of a follower that has fallen too far behind.
+//! Receives snapshots: a copy of the leader's store replaces that of a follower which lags too far.
 //!
 //! ```text
 //!   connection        driver                writer              applier
@@ -8,9 +7,9 @@
 //!   generation)                         names the generation)    watchers)
 //! ```
 //!
-//! - The store is durable in an engine of its own before raft hears of it.
-//! - A crash before the batch of the log leaves the old store and the old log; a crash
-//!   after it the new ones. An engine that no log names is removed at the next start.
+//! - The new store is durable in its own engine before it is offered to raft.
+//! - A crash before the log's batch leaves the old store and log; a crash after it leaves the new
+//!   ones. The next start removes any engine that the log does not name.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -30,8 +29,8 @@ use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
 impl Replica {
-    /// Writes the store that comes with a message of raft into a new generation of the
-    /// state engine, and opens it. This blocks, for as long as the store is large.
+    /// Imports the snapshot data of a raft message into a new generation of the state engine, and
+    /// opens that store. This blocks for a time proportional to the store's size.
     ///
     /// # Errors
     /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
@@ -41,14 +40,14 @@ impl Replica {
         self.import_with(message, |engine| Store::import_stream(engine, stream, cluster))
     }
 
-    /// Creates a file for the database that comes with a snapshot in etcd's form.
+    /// Creates a temporary file for the bbolt database of a snapshot in etcd's format.
     #[doc(hidden)]
     pub fn scratch_file(&self) -> io::Result<File> {
         self.shared().generations.scratch_file()
     }
 
-    /// Does the same as [`Replica::import`] for a snapshot in etcd's form, which only the leader of
-    /// a compatible cluster sends.
+    /// Imports like [`Replica::import`] a snapshot in etcd's format, which a leader sends only in
+    /// the compatible phase of a migration.
     #[doc(hidden)]
     pub fn import_etcd(
         &self,
@@ -60,8 +59,8 @@ impl Replica {
         self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
     }
 
-    /// Checks the message of a snapshot in etcd's form for keys of the v2 API. A new member refuses
-    /// them, as a takeover does. Any other ignores them, as it does v2 writes in the log.
+    /// Checks a snapshot in etcd's format for keys of the v2 API. A new member refuses such keys,
+    /// as a takeover does. An existing member ignores them, as it ignores v2 writes in the log.
     #[doc(hidden)]
     pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
         let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
@@ -114,15 +113,15 @@ impl Replica {
         Ok(Received { message, restored: Restored { store, generation, index, term } })
     }
 
-    /// Offers a store to raft. If it is needed, it takes the place of the old one soon.
-    /// Otherwise the answer gives it back, for [`Replica::discard`].
+    /// Offers an imported snapshot to raft. If raft accepts it, it soon replaces the store.
+    /// Otherwise the answer returns it as an error, for [`Replica::discard`].
     pub fn install(&self, received: Received) -> oneshot::Receiver<Result<(), Box<Received>>> {
         let (answer, decision) = oneshot::channel();
         self.shared().inbox.push(Input::Snapshot(Box::new(received), answer));
         decision
     }
 
-    /// Closes a store that raft does not need, and removes its files. This blocks.
+    /// Closes an imported snapshot that raft does not need, and removes its files. This blocks.
     pub fn discard(&self, received: Received) {
         let generation = received.restored.generation;
         drop(received);
@@ -130,7 +129,7 @@ impl Replica {
     }
 }
 
-/// Writes the store of a snapshot in etcd's form into an empty engine.
+/// Imports a snapshot in etcd's format into an empty engine.
 #[allow(unreachable_pub, reason = "exported with the feature `testing`")]
 pub fn import_etcd(
     engine: &dyn Engine,
@@ -184,7 +183,7 @@ mod tests {
     use kat_proto::ids::LogIndex;
     use kat_proto::kat::log::{ClusterVersion, MemberAdd};
 
-    /// The store of member 2, which has added member 1 as a learner, and its last entry.
+    /// Returns the snapshot stream and applied index of member 2, which has added learner 1.
     async fn sent_store(format: u32) -> (Vec<u8>, LogIndex) {
         let founder = pb::Member { id: 2, ..pb::Member::default() };
         let engines = found_in_memory(MemberId(2), vec![founder]);
@@ -245,7 +244,7 @@ mod tests {
         };
         replica.install(receive()).await.unwrap().unwrap();
         replica.applied(index).await;
-        // An entry that the store holds may have revoked it.
+        // An entry in the snapshot may have revoked the token.
         assert!(!is_logged_in());
         let refused = replica.install(receive()).await.unwrap().unwrap_err();
         replica.discard(*refused);

@@ -1,9 +1,9 @@
-//! [`Stall`]: a part of a member that has work and makes no progress; and [`Vitals`], through
-//! which the threads report theirs.
+//! [`Stall`]: a part of a member that has work and makes no progress; and [`Vitals`], through which
+//! the threads report their progress.
 //!
-//! The causes are many: a disk that hangs, a lock, a blocked system call. None is watched. The
-//! driver counts the ticks without progress of each part (`watchdog.rs`), and a caller that asks
-//! for the result checks the driver itself.
+//! A stall has many possible causes, such as a hung disk, a lock or a blocked system call, so only
+//! progress is watched. The driver counts each part's ticks without progress (`watchdog.rs`), and a
+//! caller that queries the result also checks the driver itself.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,38 +14,39 @@ use parking_lot::Mutex;
 
 use super::clock::Timings;
 
-/// A stall is reported after three election timeouts, and not before this time: a failed liveness
-/// probe restarts the member, which a short pause of a disk is not worth.
+/// The minimum duration of a stall before it is reported; otherwise three election timeouts. A
+/// failed liveness probe restarts the member, which a short pause of a disk does not justify.
 const REPORT_AFTER_MIN: Duration = Duration::from_secs(3);
 
-/// Beats of one thread without a tick which show that the process runs, and the driver does not.
-/// A pause of the whole process explains two: one before it, and one right after it.
+/// The number of a thread's beats without a driver tick that shows that the process runs but the
+/// driver does not. A pause of the whole process explains two: one before it, and one right after.
 const BEATS_WITHOUT_TICK: usize = 3;
 
-/// A part of a member that can stand still.
+/// A part of a member that the watchdog checks for stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The turns of raft.
+    /// The driver, which runs raft.
     Driver,
     /// Writes and syncs of the raft log.
     LogWrites,
-    /// Reads of old entries, for followers that are behind.
+    /// Reads of old log entries, for lagging followers.
     LogReads,
-    /// The application of committed entries.
+    /// Applying committed entries to the store.
     Store,
     /// A flush of the store.
     Flush,
     /// The thread of the connections to other members.
     Peers,
-    /// The runtime that accepts connections, also those that bring renewals of leases.
+    /// The runtime that accepts connections, including those that carry lease renewals.
     Listeners,
     /// A thread that serves clients.
     Clients,
 }
 
 impl Part {
-    /// How many times longer than the others this part may pause. A flush writes megabytes in one
-    /// step, and a client's request may keep its thread busy; neither delays other members.
+    /// Returns the factor by which this part may pause longer than other parts. A flush writes
+    /// megabytes in one step, and a client's request may keep its thread busy; neither delays other
+    /// members.
     pub(super) fn leniency(self) -> usize {
         match self {
             Part::Flush => 20,
@@ -55,7 +56,7 @@ impl Part {
     }
 }
 
-/// A part that has made no progress for some time.
+/// A part of a member that has made no progress, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
     pub(crate) part: Part,
@@ -78,40 +79,40 @@ impl fmt::Display for Stall {
     }
 }
 
-/// How long a part stands still before the member reports it.
+/// Returns how long a part must make no progress before the member reports a stall.
 pub(super) fn report_after(timings: &Timings) -> Duration {
     (3 * timings.election_timeout()).max(REPORT_AFTER_MIN)
 }
 
-/// Work that is watched for as long as this lives.
+/// The progress signal of one thread or operation. The watchdog checks it until it is dropped.
 pub(super) struct Pulse {
     part: Part,
-    /// Ticks since the last beat.
+    /// Driver ticks since the last call of `beat`.
     silent: AtomicUsize,
-    /// Beats since the last tick.
+    /// Calls of `beat` since the last driver tick.
     beats: AtomicUsize,
 }
 
 impl Pulse {
-    /// Reports progress.
+    /// Reports that the watched work has made progress.
     pub(super) fn beat(&self) {
         self.silent.store(0, Ordering::Relaxed);
         self.beats.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The reports of the threads, and the driver's conclusion.
+/// The progress signals of the member's threads, and the stall that the driver last found.
 #[derive(Default)]
 pub(super) struct Vitals {
     pulses: Mutex<Vec<Weak<Pulse>>>,
-    /// Whether the writer applies entries, so that the log waits for the store and not for a disk.
+    /// Whether the writer is applying entries, so that log writes wait for the store, not the disk.
     writer_applies: AtomicBool,
-    /// The time of the last tick, and the stall that it found.
+    /// The time of the driver's last tick, and the stall that it found.
     verdict: Mutex<Option<(Duration, Option<Stall>)>>,
 }
 
 impl Vitals {
-    /// Watches a part until the result is dropped.
+    /// Starts watching `part` for stalls, until the returned pulse is dropped.
     pub(super) fn watch(&self, part: Part) -> Arc<Pulse> {
         let pulse =
             Arc::new(Pulse { part, silent: AtomicUsize::new(0), beats: AtomicUsize::new(0) });
@@ -137,13 +138,13 @@ impl Vitals {
         self.writer_applies.load(Ordering::Relaxed)
     }
 
-    /// Records the result of a tick, and returns that of the tick before.
+    /// Records the stall that this tick has found, and returns that of the previous tick.
     pub(super) fn publish(&self, now: Duration, stall: Option<Stall>) -> Option<Stall> {
         self.verdict.lock().replace((now, stall))?.1
     }
 
-    /// The stall that the last tick has found, or that of the driver if that tick is long ago
-    /// and other threads have run since.
+    /// Returns the stall that the last tick has found. Returns a stall of the driver instead if
+    /// that tick is long ago and other threads have run since.
     pub(super) fn stall(&self, now: Duration, timings: &Timings) -> Option<Stall> {
         let (ticked, stall) = (*self.verdict.lock())?;
         let lasts = now.saturating_sub(ticked);

@@ -5,16 +5,16 @@ use kat_proto::ids::{LogIndex, MemberId, Term};
 /// The raft state of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The term.
+    /// The current raft term.
     pub term: Term,
-    /// The raft leader it knows.
+    /// The leader that this member knows of, if any.
     pub leader: Option<MemberId>,
-    /// Whether that is itself.
+    /// Whether this member is the leader.
     pub is_leader: bool,
-    /// The last entry of its log.
+    /// The index of the last entry in this member's log.
     pub last: LogIndex,
-    /// What it knows to be committed.
+    /// The commit index that this member knows.
     pub commit: LogIndex,
-    /// What its store has applied.
+    /// The index of the last entry that this member's store has applied.
     pub applied: LogIndex,
 }

@@ -1,7 +1,7 @@
 //! [`Tokens`]: the authentication tokens of users, in the memory of this member.
 //!
-//! Every member applies every login, so a token is good everywhere; none
-//! outlives the process. Being used keeps a token alive.
+//! Every member applies every login, so a token is valid on all members. No token survives a
+//! restart. Each use of a token resets its time to live.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 
 use crate::store::TokenChange;
 
-/// Tokens at a time. When there are as many, the half goes that was not used
-/// for the longest: their users are told to log in again.
+/// The maximum number of auth tokens. At the limit, the least recently used half is dropped, and
+/// those users must log in again.
 const TOKENS_MAX: usize = 1 << 16;
 
-/// All tokens that were given out.
+/// The valid auth tokens, each with its user and the time of its last use.
 #[derive(Default)]
 pub(super) struct Tokens(Mutex<BTreeMap<String, Token>>);
 
@@ -27,7 +27,7 @@ struct Token {
 }
 
 impl Tokens {
-    /// Takes what an entry did.
+    /// Adds and drops tokens as an applied entry requires.
     pub(super) fn on_applied(&self, changes: Vec<TokenChange>, now: Duration) {
         let mut tokens = self.0.lock();
         for change in changes {
@@ -44,8 +44,8 @@ impl Tokens {
         }
     }
 
-    /// The user of a token, if it was used within its time to live, and the hash of the
-    /// password with which the user logged in.
+    /// Validates a token, and resets its time to live. Returns its user and the password hash at
+    /// login; `None` if the token is unknown or was unused for `ttl`.
     pub(super) fn login(
         &self,
         token: &str,

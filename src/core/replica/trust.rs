@@ -1,5 +1,5 @@
-//! Keeps bad data from spreading: records what is known against this member's store, and checks
-//! that a snapshot has the writes of the store that it replaces.
+//! Keeps bad data from spreading: records damage to and doubts about this member's store, and
+//! checks that a snapshot has the writes of the store that it replaces.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -15,64 +15,65 @@ use crate::store::{KeyRange, Reader};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
-/// How long a snapshot waits for the verdict of a scrub, which a slow peer can delay.
+/// How long the sending of a snapshot waits for a scrub's verdict, which a slow peer can delay.
 const VERDICT_WITHIN: Duration = Duration::from_secs(10);
 
 impl Replica {
-    /// Returns a number that changes when another store replaces that of the member.
+    /// Returns the store's generation number, which changes when a snapshot replaces the store.
     #[doc(hidden)]
     pub fn store_generation(&self) -> u64 {
         self.shared().generation.load(Ordering::SeqCst)
     }
 
-    /// Sets the damage that is known of a generation of the store, or of its log.
+    /// Records or clears the known damage to a generation of the store, or to its log.
     #[doc(hidden)]
     pub fn set_known_damage(&self, generation: u64, damage: Option<String>) {
         *self.shared().scrubs.damage.lock() = damage.map(|text| (generation, text));
     }
 
-    /// Returns the known damage. A snapshot ends it, because it replaces the store and the log.
+    /// Describes the known damage to the store or the log. A snapshot clears it by replacing both.
     #[doc(hidden)]
     pub fn known_damage(&self) -> Option<String> {
         let (generation, text) = self.shared().scrubs.damage.lock().clone()?;
         (generation == self.store_generation()).then_some(text)
     }
 
-    /// Sets the doubt about a generation of the store.
+    /// Records or clears the reason to doubt the contents of a generation of the store.
     #[doc(hidden)]
     pub fn set_doubt(&self, generation: u64, doubt: Option<Doubt>) {
         *self.shared().scrubs.doubt.lock() =
             doubt.map(|doubt| (generation, doubt, self.shared().now()));
     }
 
-    /// Returns the doubt about the store.
+    /// Returns the reason to doubt the contents of the current store, if any.
     #[doc(hidden)]
     pub fn doubt(&self) -> Option<Doubt> {
         let (generation, doubt, _) = (*self.shared().scrubs.doubt.lock())?;
         (generation == self.store_generation()).then_some(doubt)
     }
 
-    /// Tells whether the leader lacks entries that this member has committed.
+    /// Whether the leader lacks entries that this member has committed.
     #[doc(hidden)]
     pub fn is_forked(&self) -> bool {
         self.shared().scrubs.is_forked.load(Ordering::SeqCst)
     }
 
-    /// Tells whether the store is known to be damaged, or to differ from another one.
+    /// Whether the store is known to be damaged, or to differ from another member's store.
     #[doc(hidden)]
     pub fn has_finding(&self) -> bool {
         let differs = self.doubt().is_some_and(|doubt| doubt != Doubt::Compared);
         differs || self.is_forked() || self.known_damage().is_some()
     }
 
-    /// Tells whether the store has a finding, or has no verdict yet. No repair begins with it.
+    /// Whether the store is damaged, differs from another, or awaits a scrub's verdict. Such a
+    /// store is never the source of a repair.
     #[doc(hidden)]
     pub fn is_suspect(&self) -> bool {
         self.has_finding() || self.doubt().is_some()
     }
 
-    /// Tells whether another member may get a copy of the store: two equal wrong stores would
-    /// outvote the right one.
+    /// Whether this member may send a copy of its store to another member. A suspect store must not
+    /// spread: two equal wrong stores would outvote the correct one.
     #[doc(hidden)]
     pub fn may_send_store(&self) -> bool {
         let (shared, doubt) = (self.shared(), *self.shared().scrubs.doubt.lock());
@@ -80,8 +81,8 @@ impl Replica {
         !self.is_suspect() || is_late && !self.has_finding()
     }
 
-    /// Runs a read of the whole store that no client has asked for. Damage is recorded, and does
-    /// not crash the member, which could cost the quorum.
+    /// Runs a background read of the whole store. Damage is recorded and returned as an error, and
+    /// does not crash the member, which could cost the quorum.
     #[doc(hidden)]
     pub fn read_whole<T>(&self, read: impl FnOnce(&Reader) -> T) -> io::Result<T> {
         let generation = self.store_generation();
@@ -95,13 +96,13 @@ impl Replica {
         })
     }
 
-    /// Waits until [`Replica::read_whole`] has found damage, or the member a fork.
+    /// Waits until [`Replica::read_whole`] finds damage, or the member detects a fork.
     #[doc(hidden)]
     pub async fn next_finding(&self) {
         self.shared().scrubs.found.notified().await;
     }
 
-    /// Keeps a copy of the store under a name, in place of an earlier one. This blocks.
+    /// Saves a copy of the store in `member/<name>`, replacing any earlier copy. This blocks.
     #[doc(hidden)]
     pub fn keep_store(&self, name: &str) {
         match self.shared().generations.keep_copy(self.store_generation(), name) {
@@ -110,8 +111,8 @@ impl Replica {
         }
     }
 
-    /// Refuses a snapshot that lacks this member's last write. Otherwise it keeps a copy of the
-    /// store: an equal last write does not prove an equal history.
+    /// Refuses a snapshot that lacks this member's last write. Otherwise it saves a copy of the old
+    /// store if the disk has room, because an equal last write does not prove an equal history.
     pub(super) fn check_successor(&self, new: &Reader) -> Result<(), Unusable> {
         let (old, revision) = (self.reader(), self.reader().revision());
         if 0 < old.applied().0 && old.applied() < new.applied() {
@@ -129,7 +130,8 @@ impl Replica {
     }
 }
 
-/// Returns the writes of a revision, unless a compaction may have removed some.
+/// Returns the writes of a revision as `(is a deletion, key-value)`; `None` if a compaction may
+/// have removed some.
 pub(super) fn writes(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
     let all = KeyRange { from: Bytes::from_static(&[0]), to: None };
     let changes = reader.history(&all, Revision(revision), 1).ok()?.changes.into_iter();

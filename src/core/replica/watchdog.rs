@@ -7,9 +7,9 @@
 //! | 1.5 | it is stuck: it gives up leadership (`consensus/stalls.rs`) |
 //! | 3 | it reports the stall: its health checks fail, and it logs the part |
 //!
-//! The first limit is well below the second, so that a leader hears of a pause that all members
-//! share before it acts on its own. Ticks are counted instead of time: a process that was paused
-//! as a whole has not been waiting for anything.
+//! The first limit is well below the second, so that a leader learns of a pause that all members
+//! share before it acts on its own pause. Ticks are counted instead of time, so that a pause of the
+//! whole process is no stall.
 
 use std::time::Duration;
 
@@ -20,30 +20,30 @@ use super::shared::Shared;
 use super::stall::{Part, Stall, report_after};
 use crate::consensus::{Condition, Turn};
 
-/// The store reports no steps while it writes the batch of an entry and publishes its events.
-/// That may take this many times as long as the steps before it.
+/// How many times longer than all its earlier steps the last step of applying an entry may take.
+/// The store reports no progress while it writes the entry's batch and publishes its events.
 const LAST_STEP_FACTOR: usize = 3;
 
-/// The ticks without progress of the parts that the driver hands work to.
+/// Counts the ticks without progress of the writer, the log reads and the applier.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     writing: usize,
     reading: usize,
     applying: usize,
-    /// Reads of the log that have not returned.
+    /// The number of log reads in progress.
     fetches: usize,
-    /// The weight of all entries that were handed to the applier, and of those that it had
+    /// The total bytes of the entries that were handed to the applier, and of those that it had
     /// applied at the last tick. Both wrap around.
     handed: usize,
     applied: usize,
-    /// The steps of the store at the last tick, and the ticks in which its current entry has
-    /// advanced.
+    /// The store's step counter at the last tick, and the number of ticks in which the current
+    /// entry has made progress.
     steps: u64,
     advanced: usize,
 }
 
 impl Watchdog {
-    /// A turn has left work, with committed entries of this weight.
+    /// Records the work that a turn has handed out: log reads, and `committed` bytes of entries.
     pub(super) fn on_turn(&mut self, turn: &Turn, committed: usize) {
         self.fetches += turn.fetches.len();
         self.handed = self.handed.wrapping_add(committed);
@@ -91,7 +91,8 @@ impl Watchdog {
         }
     }
 
-    /// Returns the ticks for which the store has stood still, beyond what its entry may take.
+    /// Returns the ticks for which the store has made no progress, less the allowance for the last
+    /// step of a long entry.
     fn count_applying(&mut self, backlog: usize, steps: u64) -> usize {
         let applied = self.handed.wrapping_sub(backlog);
         if backlog == 0 || applied != self.applied {
@@ -122,7 +123,7 @@ fn log_change(before: Option<Stall>, now: Option<Stall>) {
 }
 
 impl Replica {
-    /// The part of the member that has stood still for seconds, if there is one.
+    /// Returns the part of the member that has made no progress for several seconds, if any.
     #[doc(hidden)]
     pub fn stall(&self) -> Option<Stall> {
         let shared = self.shared();
@@ -130,8 +131,8 @@ impl Replica {
         stall.filter(|_| !shared.inbox.has_ended())
     }
 
-    /// Returns a task that shows that the runtime which polls it runs. The part is watched until
-    /// the task is dropped.
+    /// Returns a task that periodically proves that the runtime which polls it is running. The
+    /// watchdog checks `part` until the task is dropped.
     #[doc(hidden)]
     pub fn pulse(&self, part: Part) -> impl Future<Output = ()> + Send + use<> {
         let shared = self.shared();
@@ -150,7 +151,7 @@ impl Replica {
 mod tests {
     use super::*;
 
-    /// The longest standstill over ticks with this backlog and these steps.
+    /// Returns the longest stall, in ticks, for a sequence of `(backlog, steps)` per tick.
     fn longest(ticks: impl Iterator<Item = (usize, u64)>) -> Option<usize> {
         let mut watchdog = Watchdog { handed: 1000, ..Watchdog::default() };
         ticks.map(|(backlog, steps)| watchdog.count_applying(backlog, steps)).max()

@@ -3,18 +3,18 @@
 use std::panic::resume_unwind;
 use std::thread::{self, Builder, available_parallelism};
 
-/// The name of the threads. Their panics continue on the thread that has started them.
+/// The name of the threads that load the store. Their panics resume on the starting thread.
 pub const LOADER: &str = "kat-loader";
 
-/// Each thread takes memory for the rows that it sorts.
+/// The maximum number of loader threads. Each uses memory for the rows that it sorts.
 const THREADS_MAX: usize = 8;
 
-/// Runs a worker once for each core, and returns when all have ended. A panic of one continues on
-/// this thread.
+/// Runs `worker` on one thread per core, and returns when all have finished. A worker's panic
+/// resumes on the calling thread.
 pub(super) fn on_all_cores(worker: &(dyn Fn() + Sync)) {
     let threads = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     thread::scope(|scope| {
-        // The others do the work of a thread that cannot be started.
+        // If a thread cannot be started, the other threads do its work.
         let start = |_| Builder::new().name(LOADER.to_owned()).spawn_scoped(scope, worker);
         let others: Vec<_> = (1..threads).flat_map(start).collect();
         worker();

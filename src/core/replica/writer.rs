@@ -9,15 +9,15 @@ use super::counters::Counters;
 use crate::consensus::{LogWrite, Persisted, persist};
 use crate::engine::Engine;
 
-/// Bytes of entries that one sync carries; what waits beyond goes into the next.
-/// There is no bound on their number: the slower the disk, the more share a sync.
-/// What one turn of the driver left is not split; raft bounds that.
+/// The maximum bytes of entries in one sync; the rest goes into the next. Their number has no
+/// limit, so the slower the disk, the more entries share a sync. A single `LogWrite` is never
+/// split; raft bounds its size.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// A sync that takes longer is worth a line in the log, as in etcd.
+/// The duration of a log sync above which a warning is logged, as in etcd.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Turns what waits into one write and one sync.
+/// Combines the waiting log writes into one batch with one sync.
 pub(super) struct Writer {
     engine: Arc<dyn Engine>,
     clock: Arc<dyn Clock>,
@@ -33,8 +33,8 @@ impl Writer {
         Writer { engine, clock, counters }
     }
 
-    /// Takes from the front of `waiting` what one sync may carry, at least one
-    /// write, and returns when it is on disk.
+    /// Takes up to `BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
+    /// blocks until the batch is written and, if necessary, synced.
     pub(super) fn turn(&self, waiting: &mut VecDeque<LogWrite>) -> Persisted {
         let (mut batch, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
         while let Some(write) = waiting.front() {

@@ -1,4 +1,4 @@
-//! [`Lane`]: a semaphore of cost that is fair between flows.
+//! [`Lane`]: a weighted semaphore that is fair between connections.
 
 use std::sync::Arc;
 
@@ -9,17 +9,18 @@ use tokio::sync::oneshot;
 use super::schedule::{Flow, Place, Schedule};
 use crate::tasks::boxed;
 
-/// Limits the cost of the work that runs. Its user bounds the number of waiters.
+/// A semaphore that limits the total cost of running work, and serves waiting connections fairly.
+/// The caller must bound the number of waiters.
 pub struct Lane(Arc<Mutex<Schedule<Signal>>>);
 
-/// A place in a lane. Dropping it ends the wait, or gives the cost back.
+/// A permit of a lane, or a place in its queue. Dropping it cancels the wait or releases the cost.
 pub struct Ticket {
     schedule: Arc<Mutex<Schedule<Signal>>>,
     place: Place,
     waiting: Option<oneshot::Receiver<()>>,
 }
 
-/// Wakes a waiter when it is dropped.
+/// A guard that wakes a waiter when it is dropped.
 struct Signal {
     _sender: oneshot::Sender<()>,
     flow: Flow,
@@ -28,27 +29,27 @@ struct Signal {
 }
 
 impl Lane {
-    /// A lane in which work of the cost `window` runs. Beside it, each flow without waiters may run
-    /// one piece of work, as long as those cost at most `reserve` together.
+    /// Creates a lane that runs work up to the total cost `window`. In addition, each flow without
+    /// waiters may run one piece of work, up to the total cost `reserve`.
     pub fn new(window: u32, reserve: u32) -> Lane {
         Lane(Arc::new(Mutex::new(Schedule::new(window.max(1).into(), reserve.into()))))
     }
 
-    /// Waits until work of this cost may run.
+    /// Waits until work of `cost` may run for the connection `flow`, and returns its permit.
     pub async fn enter(&self, flow: Flow, cost: u32) -> Ticket {
         let mut ticket = self.join(flow, cost);
         ticket.admitted().await;
         ticket
     }
 
-    /// Changes the window, given the cost that has ended since the last call. Waiters get its new
-    /// room when work ends.
+    /// Sets the window to the result of `window`, which gets the cost completed since the last
+    /// call. Waiters are admitted into a wider window only when some work ends.
     pub(in crate::replica) fn resize(&self, window: impl FnOnce(u64) -> u64) {
         let mut schedule = self.0.lock();
         schedule.window = window(std::mem::take(&mut schedule.done)).max(1);
     }
 
-    /// Takes a place, which may be one in the queue.
+    /// Returns a ticket without waiting: either a permit, or a place in the queue.
     pub(in crate::replica) fn join(&self, flow: Flow, cost: u32) -> Ticket {
         let mut waiting = None;
         let place = self.0.lock().enter(flow, cost, || {
@@ -61,12 +62,12 @@ impl Lane {
 }
 
 impl Ticket {
-    /// Whether the holder has to await [`Ticket::admitted`].
+    /// Whether the ticket is still queued, so that its holder must await [`Ticket::admitted`].
     pub(in crate::replica) fn is_waiting(&self) -> bool {
         self.waiting.is_some()
     }
 
-    /// Returns when the work may run. It keeps its place if this future is dropped.
+    /// Waits until the work may run. The ticket keeps its place if this future is dropped.
     pub(in crate::replica) async fn admitted(&mut self) {
         if let Some(waiting) = &mut self.waiting {
             waiting.await.ok();
@@ -78,7 +79,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut signals = self.schedule.lock().leave(&self.place);
-        // The calls of a connection run together: a thread reads its clock at each change.
+        // Group the calls by connection: a thread reads its CPU clock at each change of connection.
         signals.sort_by_key(|signal| signal.flow);
         // Each wake-up from another thread is a system call, so a runtime wakes its own waiters.
         while signals.len() > 1 {

@@ -1,13 +1,13 @@
-//! [`Meter`]: the processor time that a connection has caused, and the keys that it has touched.
+//! [`Meter`]: the CPU time that a connection has caused, and the keys that it has touched.
 //!
-//! Prices cannot rank clients: the same get costs ten times more alone than in a batch. So each
-//! thread charges its own processor time to the meter that it works for. Reading that clock is a
-//! system call. A thread that only serves clients therefore reads it when it turns to another
-//! meter, and now and then at the end of a call, as a sampling profiler does.
+//! Estimated costs cannot rank clients: the same get costs ten times more alone than in a batch. So
+//! each thread charges its own CPU time to the meter that it works for. Reading the CPU clock is a
+//! system call. A thread that only serves clients therefore reads it when it switches to another
+//! meter, and occasionally at the end of a call, as a sampling profiler does.
 //!
-//! Work on other threads has a meter for the call, which passes its sum to the connection when the
-//! call takes the result. So the sum counts for that call, and not for another one of the
-//! connection.
+//! Work on other threads is charged to a meter for the call, which adds its total to the connection
+//! when the call takes the result. So the total counts for that call, and not for another call on
+//! the connection.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -19,19 +19,20 @@ use std::time::{Duration, Instant};
 use crate::replica::clock::thread_nanos;
 use crate::store::Cost;
 
-/// How often a busy thread reads its clock for the same meter.
+/// How often a busy thread reads its CPU clock while it works for one meter.
 const SAMPLE_EVERY: Duration = Duration::from_micros(200);
 
-// Prices in nanoseconds, for work of threads that serve all clients at once.
-/// Waking a thread, and its going back to sleep.
+// Estimates in nanoseconds, for the work of threads that serve all clients at once.
+/// The CPU time, in nanoseconds, of waking a thread and of its going back to sleep.
 const HAND_OVER: u64 = 10_000;
-/// A message to another member and its response, on both members.
+/// The CPU time, in nanoseconds, of a message to another member and its response, on both members.
 const ROUND_TRIP: u64 = 120_000;
-/// A row and a byte in the flushes and compactions of the engine.
+/// The CPU time, in nanoseconds, that the engine's flushes and compactions spend per row and byte.
 const STORED_ROW: usize = 1000;
 const STORED_BYTE: usize = 2;
 
-/// Work that is not yet counted in the load. Clones share it.
+/// The CPU time and the touched keys of a connection or call, until the load statistics take them.
+/// Clones share the totals.
 #[derive(Clone, Default)]
 pub struct Meter(Arc<Sums>);
 
@@ -39,14 +40,14 @@ pub struct Meter(Arc<Sums>);
 struct Sums {
     nanos: AtomicU64,
     keys: AtomicUsize,
-    /// Gets the sums of a call at its end.
+    /// For the meter of a call, the connection's meter, which gets the totals when the call ends.
     connection: Option<Meter>,
 }
 
 #[derive(Default)]
 struct Thread {
     payer: Option<Meter>,
-    /// The clock and the store's counter, as far as they are charged.
+    /// The thread's CPU clock and the store's key counter at the last charge.
     nanos: u64,
     keys: usize,
     next_sample: Option<Instant>,
@@ -58,13 +59,13 @@ thread_local! {
 }
 
 impl Meter {
-    /// Declares that this thread only works for meters. The time between two pieces of work, such
-    /// as that of the scheduler, then counts for the earlier one.
+    /// Declares that this thread only does metered work. The time between two pieces of work, such
+    /// as the scheduler's, is then charged to the earlier piece.
     pub fn dedicate_thread() {
         THREAD.with_borrow_mut(|thread| thread.is_dedicated = true);
     }
 
-    /// Returns the meter that this thread works for, or else a new one.
+    /// Returns the meter that this thread is charging, or a new meter if there is none.
     pub fn current() -> Meter {
         THREAD.with_borrow(|thread| thread.payer.clone()).unwrap_or_default()
     }
@@ -75,7 +76,7 @@ impl Meter {
         Meter(Arc::new(Sums { nanos: 0.into(), keys: 0.into(), connection }))
     }
 
-    /// Does work for this meter.
+    /// Runs `work`, and charges its CPU time to this meter.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let outer = THREAD.with_borrow_mut(|thread| {
             let is_other = !thread.payer.as_ref().is_some_and(|it| Arc::ptr_eq(&it.0, &self.0));
@@ -88,20 +89,20 @@ impl Meter {
         result
     }
 
-    /// Makes work for another thread count for this meter.
+    /// Wraps a closure for another thread, so that its CPU time is charged to this meter.
     pub fn wrap<T, W: FnOnce() -> T>(&self, work: W) -> impl FnOnce() -> T + use<T, W> {
         let meter = self.clone();
         meter.add(HAND_OVER, 0);
         move || meter.run(work)
     }
 
-    /// Makes a task count for this meter.
+    /// Wraps a future, so that the CPU time of polling it is charged to this meter.
     pub fn scope<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
         let mut task = Box::pin(task);
         poll_fn(move |cx| self.run(|| task.as_mut().poll(cx)))
     }
 
-    /// Charges the time of this thread up to now, during long work for one meter.
+    /// Charges this thread's CPU time up to now to the current meter, for use during long work.
     pub fn settle() {
         THREAD.with_borrow_mut(|thread| thread.charge(thread_nanos()));
     }
@@ -111,7 +112,7 @@ impl Meter {
         Meter::current().add(ROUND_TRIP, 0);
     }
 
-    /// Adds processor time, and keys.
+    /// Adds CPU time in nanoseconds, and a number of touched keys.
     pub fn add(&self, nanos: u64, keys: usize) {
         if nanos > 0 {
             self.0.nanos.fetch_add(nanos, Relaxed);
@@ -121,12 +122,12 @@ impl Meter {
         }
     }
 
-    /// Returns the nanoseconds that were charged and not taken.
+    /// Returns the CPU nanoseconds that were charged since the last `take`.
     pub fn nanos(&self) -> u64 {
         self.0.nanos.load(Relaxed)
     }
 
-    /// Takes the nanoseconds and the keys since the last time.
+    /// Returns and resets the CPU nanoseconds and the number of touched keys.
     pub fn take(&self, now: Instant) -> (u64, usize) {
         THREAD.with_borrow_mut(|thread| {
             let is_due = thread.next_sample.is_none_or(|next| next <= now);
@@ -138,8 +139,9 @@ impl Meter {
         (self.0.nanos.swap(0, Relaxed), self.0.keys.swap(0, Relaxed))
     }
 
-    /// Takes the time of the log and the applier, and divides it among the commands of an entry by
-    /// their prices. Every member does the same work, and the member of the client counts it all.
+    /// Takes the CPU time of the writer and the applier, and returns a function that gives each
+    /// command of an entry its share in nanoseconds, by cost. Every member does the same work, and
+    /// the client's member counts the work of all members.
     pub(in crate::replica) fn divide(&self, costs: &[Cost], members: u64) -> impl Fn(Cost) -> u64 {
         Meter::settle();
         let nanos =
@@ -153,7 +155,7 @@ impl Meter {
         }
     }
 
-    /// Returns the meter of a call's connection, for work that goes on after the call.
+    /// Returns the connection's meter for a call's meter, to charge work that outlasts the call.
     pub(in crate::replica) fn connection(&self) -> Option<Meter> {
         self.0.connection.clone()
     }

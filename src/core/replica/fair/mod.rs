@@ -1,9 +1,9 @@
 //! Shares limited work between connections by its estimated cost.
 //!
-//! A [`Flow`] names the connection of a call. A [`Lane`] is a semaphore whose waiters are served in
-//! turns of their flows, and `schedule.rs` has its rules, without tasks or locks. Proposals pass a
-//! lane before the log (`proposals/admission.rs`), long reads and replays of history before they
-//! get a thread, and large messages before they get memory. A [`Meter`] measures the work.
+//! A [`Flow`] identifies the connection of a call. A [`Lane`] is a semaphore whose waiting flows
+//! take turns; `schedule.rs` has its rules, without tasks or locks. Proposals pass a lane before
+//! they enter the log (`proposals/admission.rs`), long reads and history replays before they get a
+//! thread, and large messages before they get memory. A [`Meter`] measures the work.
 
 mod lane;
 mod meter;

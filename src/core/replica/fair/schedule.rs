@@ -1,15 +1,15 @@
 //! [`Schedule`]: decides which work runs, and which waits.
 //!
-//! Work runs at once while less than a window of cost is running. Beyond, it waits in the queue of
-//! its flow, and the flows get equal shares of cost: this is self-clocked fair queueing, with one
-//! difference. Only the first waiter of a flow has a place in the order, so a flow is not charged
-//! for calls that it cancels.
+//! Work runs at once while the total running cost is below the window. Further work waits in the
+//! queue of its flow, and the flows get equal shares of cost. This is self-clocked fair queueing,
+//! with one difference: only the first waiter of a flow has a position in the order, so a flow is
+//! not charged for calls that it cancels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The calls of one connection. The default is the flow of the member itself.
+/// A client connection as the unit of fair scheduling. The default flow is the member's own work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow(u64, Option<IpAddr>);
 
@@ -18,19 +18,19 @@ tokio::task_local! {
 }
 
 impl Flow {
-    /// Returns a flow that no connection had before.
+    /// Returns a flow with a new, unique id.
     pub fn unique() -> Flow {
         static LAST: AtomicU64 = AtomicU64::new(0);
         Flow(LAST.fetch_add(1, Ordering::Relaxed) + 1, None)
     }
 
-    /// Adds the address of the connection's client.
+    /// Returns this flow with the IP address of the connection's client.
     #[must_use]
     pub fn of_client(self, address: Option<IpAddr>) -> Flow {
         Flow(self.0, address)
     }
 
-    /// Returns the address of the client, if it has one.
+    /// Returns the IP address of the client, if it has one.
     pub fn address(self) -> Option<IpAddr> {
         self.1
     }
@@ -40,13 +40,13 @@ impl Flow {
         CURRENT.try_with(|flow| *flow).unwrap_or_default()
     }
 
-    /// Makes this the current flow of a call. Tasks that the call spawns do not inherit it.
+    /// Runs `call` with this as the current flow. Tasks that the call spawns do not inherit it.
     pub fn scope<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, call)
     }
 }
 
-/// Work that has entered a schedule, until it leaves.
+/// The record of one piece of work in a schedule, running or waiting, needed to remove it again.
 #[derive(Debug)]
 pub(super) struct Place {
     flow: Flow,
@@ -56,38 +56,38 @@ pub(super) struct Place {
 
 #[derive(Debug)]
 enum Entry {
-    /// It found room in the window.
+    /// The work was admitted into the window at once.
     Window,
-    /// It passed the waiters, within the reserve.
+    /// The work bypassed the waiters, using the reserve.
     Reserve,
-    /// It got this number in the queue, and may have moved into the window since.
+    /// The work was queued under this number, and may have been admitted into the window since.
     Queue(u64),
 }
 
-/// Running and waiting work. A `T` stands for a waiter.
+/// A fair scheduler of running and waiting work. A `T` represents a waiter.
 ///
-/// - The window is exceeded by one piece of work at most, so work of any cost runs in the end.
-/// - A flow without waiters may run one piece of work beside a full window, within the reserve.
-///   That work does not count for the window, so it cannot starve the waiters.
-/// - While work waits, other work runs in the window, whose end admits it.
+/// - The window is exceeded by at most one piece of work, so work of any cost runs eventually.
+/// - A flow without waiters may run one piece of work in the reserve while the window is full. That
+///   work does not count against the window, so it cannot starve the waiters.
+/// - Whenever work waits, other work runs in the window, and its completion admits the waiter.
 pub(super) struct Schedule<T> {
     pub(super) window: u64,
     running: u64,
-    /// The cost that has left the window, until its user takes it.
+    /// The total cost of the work that has completed in the window, until the caller resets it.
     pub(super) done: u64,
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,
     waiting: BTreeMap<(Flow, u64), Waiter<T>>,
-    /// The first waiter of each flow: the virtual time when its turn ends, its number, its flow.
+    /// The first waiter of each flow, as `(virtual finish time, waiter number, flow)`.
     order: BTreeSet<(u64, u64, Flow)>,
-    /// Virtual time: the cost that a flow has run which has waited since the queue began.
+    /// The virtual time: the cost run by a flow that has been waiting since the queue formed.
     now: u64,
     last_number: u64,
 }
 
 struct Waiter<T> {
     cost: u64,
-    /// The virtual time since which its flow has not run, if this is the flow's first waiter.
+    /// The virtual start time, if this is the first waiter of its flow.
     since: Option<u64>,
     item: T,
 }
@@ -107,8 +107,8 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Adds work. If it has to wait, this calls `waiter`, whose result [`Schedule::leave`] returns
-    /// when the wait is over.
+    /// Adds work of `cost`. If the work must wait, this calls `waiter`, and [`Schedule::leave`]
+    /// returns that value when the wait is over.
     pub(super) fn enter(&mut self, flow: Flow, cost: u32, waiter: impl FnOnce() -> T) -> Place {
         let cost = u64::from(cost.max(1));
         if self.order.is_empty() && self.running < self.window {
@@ -128,7 +128,7 @@ impl<T> Schedule<T> {
         Place { flow, cost, entry: Entry::Queue(self.last_number) }
     }
 
-    /// Removes work that has ended or was cancelled. Returns the waiters that wait no longer.
+    /// Removes completed or cancelled work. Returns the waiters whose wait is now over.
     pub(super) fn leave(&mut self, place: &Place) -> Vec<T> {
         let Place { flow, cost, .. } = *place;
         match place.entry {
@@ -177,7 +177,7 @@ impl<T> Schedule<T> {
         admitted
     }
 
-    /// Gives the first waiter of a flow its place in the order.
+    /// Inserts the first waiter of a flow into the order, with the virtual start time `since`.
     fn line_up(&mut self, flow: Flow, since: u64) {
         let mut waiters = self.waiting.range_mut((flow, 0)..=(flow, u64::MAX));
         if let Some((&(_, number), waiter)) = waiters.next() {

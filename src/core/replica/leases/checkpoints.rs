@@ -1,12 +1,12 @@
 //! Proposes lease checkpoints: the leader records how long leases have left, so that the next
 //! leader does not give them their full TTL again.
 //!
-//! A checkpoint must never shorten a lease that was renewed after it. Two rules see to that:
+//! A checkpoint must never shorten a lease that was renewed after it. Two rules ensure that:
 //!
-//! - A leader that renews a lease clears its checkpoint before it answers.
-//! - A checkpoint counts only for the leader of the next term in the log, who records it again.
-//!   So a leader in between that knows nothing of checkpoints, because it runs an older version,
-//!   makes them void, and the leases get their full TTL.
+//! - A leader that renews a lease clears the lease's checkpoint before it responds.
+//! - A checkpoint is valid only for the leader of the next term in the log, which records it again.
+//!   An older version that leads in between and ignores checkpoints therefore invalidates them, and
+//!   the leases get their full TTL.
 
 use std::time::Duration;
 
@@ -21,14 +21,14 @@ use kat_proto::ids::{LeaseId, LogIndex};
 /// How often the leader looks for leases whose checkpoint is due.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// The most checkpoints in one entry, as in etcd.
+/// The maximum number of lease checkpoints in one entry, as in etcd.
 const BATCH_MAX: usize = 1000;
 
-/// The state of the leader's proposals in one term.
+/// Paces the leader's proposals of lease checkpoints during one term.
 #[derive(Default)]
 pub(in crate::replica) struct Checkpoints {
     next_check: Duration,
-    /// The last entry with checkpoints. The next one is proposed after it is applied.
+    /// The index of the last checkpoint entry. The next is proposed once that one is applied.
     proposed: LogIndex,
 }
 
@@ -57,7 +57,7 @@ fn request(checkpoints: Vec<(LeaseId, i64)>) -> Request {
 }
 
 impl Replica {
-    /// Makes checkpoints of leases whenever this member leads.
+    /// Makes this member record the remaining TTLs of leases in the log whenever it is the leader.
     #[doc(hidden)]
     pub fn enable_lease_checkpoints(&self) {
         self.shared().lessor.enable_checkpoints();
@@ -68,7 +68,7 @@ impl Replica {
         if self.shared().lessor.has_checkpoint(id) {
             let term = self.status().term;
             let clearing = self.propose(&Caller::default(), request(vec![(id, 0)])).await;
-            // The caller repeats the renewal at the next leader.
+            // After a change of term, the caller repeats the renewal at the next leader.
             if self.status().term == term {
                 clearing?;
             }
@@ -99,7 +99,7 @@ mod tests {
         lessor
     }
 
-    /// Applies the checkpoints that are due, and returns their seconds.
+    /// Applies the checkpoints that are due, and returns their remaining TTLs in seconds.
     fn record(lessor: &Lessor, now: Duration) -> Vec<i64> {
         let apply = |(id, recorded)| {
             lessor.on_applied(&[LeaseChange::Checkpointed(id, recorded)], now);

@@ -1,11 +1,10 @@
-//! [`Lessor`]: the raft leader's clock for leases.
+//! [`Lessor`]: tracks the deadlines of leases on the raft leader.
 //!
-//! Leases themselves are in the store, alike on all members; how long each has
-//! left is known only here, in the memory of the raft leader. Deadlines are in
-//! one ordered set, so that a renewal moves one of them, and many leases that
-//! expire at once are returned in portions, those with short TTLs first. One mutex
-//! guards it all. What is not here: proposing the commands that revoke leases and
-//! record checkpoints.
+//! The leases themselves are in the store, equal on all members. Their remaining time is known only
+//! here, in the leader's memory. Deadlines are in one ordered set, so that a renewal moves one
+//! element, and many leases that expire at once are returned in batches, short TTLs first. One
+//! mutex guards all state. Not here: proposing the commands that revoke leases and record
+//! checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,76 +17,77 @@ use super::time::LeaseTime;
 use crate::store::{Checkpoint, LeaseChange};
 use kat_proto::ids::{LeaseId, Term};
 
-/// When an expired lease that still exists is handed out again: its revocation
-/// may have been lost or refused.
+/// The delay before an expired lease that still exists is returned for revocation again. The first
+/// revocation may have been lost or refused.
 const HAND_OUT_AGAIN: Duration = Duration::from_secs(3);
 
-/// Leases with a TTL up to this get no checkpoints, and longer ones at least this often, as in
-/// etcd.
+/// The maximum interval between two checkpoints of a lease, as in etcd. Leases with a TTL up to
+/// this length get no checkpoints.
 const CHECKPOINT_EVERY_MAX: Duration = Duration::from_secs(300);
 
-/// How many checkpoints a lease gets during its TTL, unless that makes them rarer than the above.
+/// How many checkpoints a lease gets during its TTL, unless `CHECKPOINT_EVERY_MAX` requires more.
 const CHECKPOINTS_PER_TTL: u32 = 100;
 
-/// What is left of a lease.
+/// The granted TTL and the remaining time of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remaining {
-    /// Seconds as granted.
+    /// The granted TTL, in seconds.
     pub granted: i64,
-    /// Time left; zero when it is up but the revocation is still under way.
+    /// The remaining time; zero if the lease has expired and its revocation is in progress.
     pub left: Duration,
 }
 
-/// Expiry of leases, in the memory of the raft leader. Shared by the applier
-/// (changes), the driver (ticks, leadership) and callers (renewals).
+/// The deadlines of leases, in the memory of the raft leader. Shared by the applier (grants and
+/// revocations), the driver (ticks, leadership) and callers (renewals).
 ///
-/// - No lease is handed out before its deadline.
-/// - A lease whose deadline has passed is never renewed, handed out or not, so
-///   that a revocation under way cannot meet a lease that a client has renewed.
-/// - `promote` must come after this member has applied the first entry of its
-///   term: a revocation of an earlier leader may lie before it.
+/// - No lease is returned for revocation before its deadline.
+/// - A lease whose deadline has passed is never renewed, so a revocation in progress cannot hit a
+///   lease that a client has renewed.
+/// - `promote` must come after this member has applied the first entry of its term, because an
+///   earlier leader's revocation may precede that entry.
 #[derive(Debug)]
 pub struct Lessor {
     inner: Mutex<Inner>,
 }
 
-/// - `due` holds one entry for each lease while this member leads, and none
-///   otherwise.
-/// - All times are those of `time`.
+/// The lessor's state under its mutex.
+///
+/// - `due` holds one element for each lease while this member is the leader, and none otherwise.
+/// - All times are on the lease clock `time`, which leaves out pauses.
 #[derive(Debug, Default)]
 struct Inner {
     time: LeaseTime,
     leads: bool,
     leases: AHashMap<LeaseId, Lease>,
     due: BTreeSet<Due>,
-    /// Cancelled when a lease ends, or when this member stops leading. There are only
-    /// those that callers have asked for.
+    /// Tokens that are cancelled when their lease ends, or when this member stops being the leader.
+    /// A token exists only if a caller has requested it.
     ends: BTreeMap<LeaseId, CancellationToken>,
     /// The term of the last applied entry, and the term before it in the log.
     term: Term,
     previous_term: Term,
     makes_checkpoints: bool,
-    /// When leases get their next checkpoint; empty unless this member leads and makes them.
+    /// The time of each lease's next checkpoint; empty unless this leader makes checkpoints.
     checkpoints_due: BTreeSet<(Duration, LeaseId)>,
     /// Leases whose checkpoint is proposed and not applied yet.
     checkpoints_proposed: BTreeSet<LeaseId>,
 }
 
-/// The place of a lease in the order of expiry: the number of bits in its TTL, when it is due, and
-/// its id. A lock of five seconds must not wait for a million longer leases that expired before it.
+/// The sort key of a lease in the expiry order: the bit length of its TTL, its due time, and its
+/// id. A five-second lock must not wait for a million longer leases that expired before it.
 type Due = (u32, Duration, LeaseId);
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// Seconds as granted.
+    /// The granted TTL, in seconds.
     ttl: i64,
-    /// The last [`Checkpoint`], or the seconds that an imported one had left; 0 if there is none.
+    /// The last encoded [`Checkpoint`], or the remaining seconds of an imported lease; 0 if none.
     recorded: i64,
-    /// When its time is up; means nothing while another member leads.
+    /// The time at which the lease expires; meaningless unless this member is the leader.
     deadline: Duration,
-    /// When it is to be handed out: at its deadline, and later again.
+    /// When the lease is next returned for revocation: at its deadline, and later for each retry.
     due: Duration,
-    /// Its place in `checkpoints_due`, if it has one.
+    /// The time under which the lease is listed in `checkpoints_due`, if it is listed.
     checkpoint_due: Duration,
 }
 
@@ -101,7 +101,8 @@ impl Lease {
         (i64::BITS - self.ttl.max(0).leading_zeros(), self.due, id)
     }
 
-    /// Returns the time that it gets from the leader that follows this term.
+    /// Returns the time that the lease gets from the leader that follows the term `after`: that of
+    /// a valid checkpoint, or else the full TTL.
     fn base(&self, after: Term) -> Duration {
         let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_of(after));
         let left = checkpoint.map_or(self.recorded, |checkpoint| checkpoint.seconds);
@@ -117,24 +118,24 @@ impl Inner {
 }
 
 impl Lessor {
-    /// With the leases that the store holds: id, TTL, remaining TTL or 0.
+    /// Creates a lessor for the store's leases: `(id, TTL in seconds, last checkpoint or 0)`.
     pub fn new(leases: Vec<(LeaseId, i64, i64)>) -> Lessor {
         Lessor { inner: Mutex::new(Inner::new(leases)) }
     }
 
-    /// Takes the lock, and converts a time of the member's clock to that of leases.
+    /// Takes the lock, and converts `now` from the member's clock to the lease clock.
     fn lock_at(&self, now: Duration) -> (MutexGuard<'_, Inner>, Duration) {
         let mut inner = self.inner.lock();
         let now = inner.time.at(now);
         (inner, now)
     }
 
-    /// Takes a tick of the driver. A long time without one is a pause, which does not count.
+    /// Records a driver tick. A long gap between ticks is a pause, which does not age leases.
     pub(in crate::replica) fn on_tick(&self, now: Duration, heartbeat: Duration) {
         self.inner.lock().time.on_tick(now, heartbeat);
     }
 
-    /// Another store holds other leases. Only a follower's is replaced, so none is timed.
+    /// Replaces all leases with those of a snapshot. Only followers do so, and they time no lease.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
         let mut new = Inner::new(leases);
         let mut inner = self.inner.lock();
@@ -145,7 +146,7 @@ impl Lessor {
         old.ends.into_values().for_each(|end| end.cancel());
     }
 
-    /// An entry was applied.
+    /// Records the grants, revocations and checkpoints of an applied entry.
     pub fn on_applied(&self, changes: &[LeaseChange], now: Duration) {
         if changes.is_empty() {
             return;
@@ -160,7 +161,7 @@ impl Lessor {
         }
     }
 
-    /// Notes that the first entry of a term is applied after an entry of another one.
+    /// Records that the first entry of `term` was applied, after an entry of the term `previous`.
     pub(in crate::replica) fn on_term(&self, previous: Term, term: Term) {
         let mut inner = self.inner.lock();
         (inner.previous_term, inner.term) = (previous, term);
@@ -173,8 +174,8 @@ impl Lessor {
         inner.schedule_all();
     }
 
-    /// Returns at most `max` checkpoints that are due, and schedules the next ones. Those of the
-    /// previous call must have been applied, or dropped.
+    /// Returns at most `max` due checkpoints as `(lease, encoded checkpoint)`, and schedules the
+    /// next ones. The checkpoints of the previous call must have been applied or dropped.
     pub(in crate::replica) fn take_checkpoints(
         &self,
         now: Duration,
@@ -200,15 +201,15 @@ impl Lessor {
         taken
     }
 
-    /// Tells whether the log has a checkpoint of a lease, or is about to get one.
+    /// Whether the log has a checkpoint of the lease, or one is being proposed.
     pub(in crate::replica) fn has_checkpoint(&self, id: LeaseId) -> bool {
         let inner = self.inner.lock();
         inner.checkpoints_proposed.contains(&id)
             || inner.leases.get(&id).is_some_and(|lease| lease.recorded != 0)
     }
 
-    /// This member now leads: every lease gets its remaining (or full) TTL and
-    /// `extend` from now on.
+    /// Starts timing leases, because this member is now the leader. Each lease expires after
+    /// `extend` plus its checkpointed or full TTL.
     pub fn promote(&self, now: Duration, extend: Duration) {
         let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
@@ -223,7 +224,7 @@ impl Lessor {
         inner.schedule_all();
     }
 
-    /// This member leads no more: nothing expires here.
+    /// Stops timing leases, because this member is no longer the leader.
     pub fn demote(&self) {
         let mut inner = self.inner.lock();
         inner.leads = false;
@@ -236,20 +237,19 @@ impl Lessor {
         drop((due, checkpoints_due));
     }
 
-    /// Whether this member keeps the clock; a renewal that came to nothing means
-    /// nothing if it does not.
+    /// Whether this member times the leases. If not, a failed renewal says nothing about a lease.
     pub fn leads(&self) -> bool {
         self.inner.lock().leads
     }
 
-    /// The leases that [`Lessor::take_expired`] would hand out.
+    /// Returns the leases that [`Lessor::take_expired`] would return, without changing any state.
     pub(in crate::replica) fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
         let (inner, now) = self.lock_at(now);
         inner.expired(now, max)
     }
 
-    /// The next leases whose time is up and whose revocation was not handed out
-    /// in the last seconds; at most `max`, and those with short TTLs first.
+    /// Returns at most `max` expired leases for revocation, short TTLs first. A returned lease is
+    /// skipped for the next three seconds.
     pub fn take_expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
         let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
@@ -263,12 +263,13 @@ impl Lessor {
         expired
     }
 
-    /// Renews a lease; its TTL. `None`: unknown here, or its time is up.
+    /// Renews a lease, and returns its TTL in seconds; `None` if the lease is unknown or has
+    /// expired, or this member is not the leader.
     pub fn renew(&self, id: LeaseId, now: Duration) -> Option<i64> {
         let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
         let lease = inner.leases.get_mut(&id)?;
-        // The driver may have handed it out since the caller read the clock.
+        // The driver may have taken the lease for revocation since the caller read the clock.
         let is_handed_out = lease.due != lease.deadline;
         if !inner.leads || lease.deadline <= now || is_handed_out {
             return None;
@@ -282,16 +283,16 @@ impl Lessor {
         Some(ttl)
     }
 
-    /// What is cancelled when a lease ends, this member stops leading, or the store is replaced;
-    /// `None` if there is no such lease.
+    /// Returns a token that is cancelled when the lease ends, this member stops being the leader,
+    /// or the store is replaced; `None` if there is no such lease.
     pub fn end_of(&self, id: LeaseId) -> Option<CancellationToken> {
         let mut inner = self.inner.lock();
         let exists = inner.leases.contains_key(&id);
         exists.then(|| inner.ends.entry(id).or_default().clone())
     }
 
-    /// What is left of a lease; where another member leads, what a new leader
-    /// would give it.
+    /// Returns a lease's granted TTL and remaining time. On a follower, the remaining time is what
+    /// a new leader would give the lease.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Remaining> {
         let (inner, now) = self.lock_at(now);
         let lease = inner.leases.get(&id)?;
@@ -302,12 +303,12 @@ impl Lessor {
         Some(Remaining { granted: lease.ttl, left })
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     pub fn count(&self) -> usize {
         self.inner.lock().leases.len()
     }
 
-    /// All leases, soonest expiry first when this member leads.
+    /// Returns the ids of all leases. On the leader they are ordered by expiry, the soonest first.
     pub fn ids(&self) -> Vec<LeaseId> {
         let inner = self.inner.lock();
         let leads = inner.leads;
@@ -346,13 +347,13 @@ impl Inner {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.recorded = recorded;
         if recorded != 0 && !self.checkpoints_proposed.remove(&id) {
-            // It was made for an earlier lease with the same id, and must be replaced.
+            // The checkpoint was made for an earlier lease with the same id, and must be replaced.
             self.schedule(id, Duration::ZERO);
         }
     }
 
-    /// Schedules a checkpoint of every long lease at once: those of earlier terms are void for
-    /// the next leader.
+    /// Schedules an immediate checkpoint of every lease with a long TTL, because checkpoints of
+    /// earlier terms are invalid for the next leader.
     fn schedule_all(&mut self) {
         if self.leads && self.makes_checkpoints {
             let is_long = |lease: &Lease| seconds(lease.ttl) > CHECKPOINT_EVERY_MAX;

@@ -1,7 +1,7 @@
-//! The time of leases, which exists only in the memory of the raft leader.
+//! The deadlines of leases, which exist only in the memory of the raft leader.
 //!
-//! The store knows which leases exist. `lessor` knows when each expires, `time` excuses the time
-//! in which no renewal could arrive, and `checkpoints` records the rest of each TTL in the log.
+//! The store knows which leases exist. `lessor` knows when each expires, `time` leaves out pauses
+//! in which no renewal could arrive, and `checkpoints` records each remaining TTL in the log.
 
 pub(super) mod checkpoints;
 pub(super) mod lessor;

@@ -13,7 +13,7 @@ use crate::store::stock::is_etcd_entry;
 use kat_proto::etcdserverpb::LeaseRevokeRequest;
 use kat_proto::ids::LeaseId;
 
-/// Returns the leases that entries revoke, in kat's form or in etcd's.
+/// Returns the ids of the leases that the given entries revoke, in kat's or etcd's entry format.
 pub(in crate::replica) fn revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
     let mut requests = Vec::new();
     for data in entries {
@@ -27,21 +27,21 @@ pub(in crate::replica) fn revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
     requests.into_iter().map(|request| LeaseId(request.id)).collect()
 }
 
-/// A part of `kat.log.Entry`.
+/// The fields of `kat.log.Entry` that are needed to find lease revocations.
 #[derive(Message)]
 struct Entry {
     #[prost(message, repeated, tag = "2")]
     commands: Vec<Command>,
 }
 
-/// A part of `kat.log.Command`.
+/// The lease revocation field of `kat.log.Command`.
 #[derive(Message)]
 struct Command {
     #[prost(message, optional, tag = "15")]
     revoke: Option<LeaseRevokeRequest>,
 }
 
-/// A part of `kat.etcd_log.Entry`.
+/// The lease revocation field of `kat.etcd_log.Entry`.
 #[derive(Message)]
 struct EtcdEntry {
     #[prost(message, optional, tag = "9")]

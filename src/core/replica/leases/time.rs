@@ -1,4 +1,4 @@
-//! [`LeaseTime`]: the time in which this member could take renewals.
+//! [`LeaseTime`]: a clock for leases that runs only while this member can accept renewals.
 //!
 //! A machine that is paused for a snapshot or suspended, or a process that is stopped, finds that
 //! its clock has jumped, while the renewals of that time still wait in its sockets. Such a pause
@@ -6,29 +6,29 @@
 
 use std::time::Duration;
 
-/// A clock that was not read for longer than this, and for three heartbeats, shows a pause. A
-/// client that renews the shortest lease after a third of its TTL survives a shorter one.
+/// A gap between two clock readings counts as a pause if it exceeds this time and three heartbeat
+/// intervals. A client that renews the shortest lease at a third of its TTL survives a shorter gap.
 const GAP_MAX: Duration = Duration::from_millis(500);
 
-/// The member's clock, less its pauses.
+/// The clock by which leases expire: the member's clock, minus the pauses of the process.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct LeaseTime {
     /// The time between two ticks of the driver. Before the first tick all time counts.
     heartbeat: Option<Duration>,
-    /// The member's clock when it was read last.
+    /// The most recent reading of the member's clock.
     seen: Duration,
     paused: Duration,
 }
 
 impl LeaseTime {
-    /// Takes a tick of the driver, which promises the next one after a heartbeat.
+    /// Records a tick of the driver. The next tick is expected after `heartbeat`.
     pub(in crate::replica) fn on_tick(&mut self, now: Duration, heartbeat: Duration) {
         self.at(now);
         (self.heartbeat, self.seen) = (Some(heartbeat), self.seen.max(now));
     }
 
-    /// Converts a time of the member's clock. Any caller may be the first after a pause, or may
-    /// have read the clock before it.
+    /// Converts `now` from the member's clock to the lease clock. Any caller may be the first after
+    /// a pause, or may have read `now` before the pause.
     pub(in crate::replica) fn at(&mut self, now: Duration) -> Duration {
         let Some(heartbeat) = self.heartbeat else { return now };
         let gap = now.saturating_sub(self.seen);

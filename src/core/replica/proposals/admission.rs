@@ -1,11 +1,11 @@
 //! [`Admission`]: shares the log and the applier between connections.
 //!
 //! The order of the log is final, so a write waits for all work that was proposed before it. A
-//! member therefore has only a short window of its proposals under way, by their estimated cost
-//! (`store/cost/`). The others wait here, where connections take turns. Small and large
-//! proposals have a lane each, so small ones also pass the large ones of their own connection.
+//! member therefore keeps only a small window of proposals in flight, measured in estimated cost
+//! (`store/cost/`). Further proposals wait here, where connections take turns. Small and large
+//! proposals have separate lanes, so small ones can overtake large ones of the same connection.
 //!
-//! A follower admits what it forwards, so the raft leader gets one window from each member.
+//! A follower also admits the proposals that it forwards, so the leader gets one window per member.
 //!
 //! A window advances with the applier of the member that admits the writes. A member that applies
 //! more slowly than that one can still fall behind.
@@ -24,31 +24,33 @@ use crate::replica::fair::{Flow, Lane, Ticket};
 use crate::replica::progress::Progress;
 use crate::store::Request;
 
-/// The cost from which a proposal is large.
+/// The estimated cost at and above which a proposal uses the lane for large proposals.
 const LARGE: u32 = 64 << 10;
-/// Small proposals under way: about 1,300 short puts, so that a slow disk still gets large batches.
+/// The total cost of small proposals in flight: about 1,300 short puts, so that a slow disk still
+/// gets large batches.
 const SMALL_WINDOW: u32 = 3 << 20;
-/// The round trip up to which that window keeps the members busy.
+/// The round-trip time, in milliseconds, up to which `SMALL_WINDOW` keeps the members busy.
 const WINDOW_MILLIS: u32 = 10;
-/// A wider window holds no more than has ended in about this time.
+/// A widened window holds at most the cost that has completed in about this many milliseconds.
 const PROVEN_MILLIS: u64 = 500;
 const SMALL_RESERVE: u32 = 4 << 20;
-/// Large proposals under way. The reserve has room for the largest put of etcd's default.
+/// The total cost of large proposals in flight. `LARGE_RESERVE` fits the largest put that etcd
+/// allows by default.
 const LARGE_WINDOW: u32 = 4 << 20;
 const LARGE_RESERVE: u32 = 2 << 20;
 
-/// The memory of a waiting call besides its request.
+/// The memory, in bytes, of a waiting call in addition to its request.
 const CALL_BYTES: usize = 2 << 10;
-/// The memory of the calls that wait in a lane; one beyond is refused as too many requests. Under
-/// a memory limit, the API pauses all but compressed requests long before.
+/// The maximum memory, in bytes, of the calls that wait in a lane; further calls get "too many
+/// requests". Under a memory limit, the API pauses all but compressed requests long before that.
 const WAITING_BYTES_MAX: usize = 512 << 20;
 
-/// The lanes of the proposals of this member.
+/// Admission control for this member's proposals: one fair lane for small and one for large ones.
 pub(in crate::replica) struct Admission {
     small: Part,
     large: Part,
     pub(super) round_trips: Mutex<RoundTrips>,
-    /// The window that the round trip asks for, and the cost that has ended recently.
+    /// The window, in cost, that the round-trip time calls for, and the cost completed recently.
     wanted: AtomicU64,
     proven: AtomicU64,
 }
@@ -58,7 +60,7 @@ struct Part {
     waiting_bytes: AtomicUsize,
 }
 
-/// Counts bytes as waiting until it is dropped.
+/// A guard that counts a call's bytes as waiting until it is dropped.
 struct Waiting<'a>(&'a AtomicUsize, usize);
 
 impl Drop for Waiting<'_> {
@@ -67,13 +69,13 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Returns a window under the memory limit. A write is in memory several times until it is applied.
+/// Scales a window to the memory limit. A write is in memory several times until it is applied.
 fn scaled(cost: u32) -> u32 {
     budget::scaled(4 * cost as usize).try_into().unwrap_or(cost).min(cost)
 }
 
 impl Admission {
-    /// No proposal is under way.
+    /// Creates both lanes, with no proposal in flight.
     pub(in crate::replica) fn new() -> Admission {
         let part = |lane| Part { lane, waiting_bytes: AtomicUsize::new(0) };
         Admission {
@@ -85,9 +87,9 @@ impl Admission {
         }
     }
 
-    /// Allows a wider window of small proposals where commits wait for the network. Those of all
-    /// voters must fit into two thirds of raft's limit, beyond which it drops proposals, and leave
-    /// room for their large proposals.
+    /// Sets the target window of small proposals from the round-trip time of a commit. The windows
+    /// of all voters must fit into two thirds of raft's limit on uncommitted bytes, above which
+    /// raft drops proposals, and must leave room for their large proposals.
     pub(super) fn follow(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_WINDOW / WINDOW_MILLIS).saturating_mul(millis);
@@ -97,8 +99,8 @@ impl Admission {
         self.wanted.store(wanted.min(most).into(), Ordering::Relaxed);
     }
 
-    /// Widens that window as far as the recent rate fills it. On a narrow link, more proposals
-    /// under way would only time out.
+    /// Resizes the window of small proposals towards its target, as far as the recent throughput
+    /// fills it. On a link with little bandwidth, more proposals in flight would only time out.
     pub(in crate::replica) fn on_tick(&self, tick: Duration) {
         let kept = PROVEN_MILLIS.saturating_sub(tick.as_millis().try_into().unwrap_or(u64::MAX));
         self.small.lane.resize(|done| {
@@ -108,8 +110,8 @@ impl Admission {
         });
     }
 
-    /// Waits until the current flow may propose a request of this cost. The wait ends with an error
-    /// only if the member applies nothing for `limit`: a queue that moves is no failure.
+    /// Waits until the current connection may propose a request of `cost`. The wait times out only
+    /// if the member applies nothing for `limit`: a queue that advances is not a failure.
     pub(in crate::replica) async fn admit(
         &self,
         request: &Request,

@@ -3,21 +3,21 @@
 use crate::replica::inbox::Proposal;
 use crate::store;
 
-/// The commands of one batch; a larger one is a batch of its own.
+/// The maximum bytes of commands in one batch. A larger command gets a batch of its own.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Entries that raft takes or drops together.
+/// Log entries that raft accepts or drops together.
 #[derive(Default)]
 pub(in crate::replica) struct Batch {
-    /// One entry of kat, or one of etcd for each command.
+    /// One entry in kat's format, or one entry in etcd's format for each command.
     pub(in crate::replica) entries: Vec<Vec<u8>>,
-    /// The callers.
+    /// The proposal numbers of the commands, which identify their callers.
     pub(in crate::replica) counts: Vec<u64>,
     bytes: usize,
     is_etcd: bool,
 }
 
-/// Packs proposals, and keeps their order.
+/// Packs proposals into batches in their order, and passes each batch to `take`.
 pub(in crate::replica) fn pack(proposals: Vec<Proposal>, mut take: impl FnMut(Batch)) {
     let mut left: usize = proposals.iter().map(|proposal| proposal.command.len()).sum();
     let mut batch = Batch { counts: Vec::with_capacity(proposals.len()), ..Batch::default() };

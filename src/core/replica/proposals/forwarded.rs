@@ -1,9 +1,9 @@
-//! [`Forwarded`]: proposals that other members have passed on to a member that takes none.
+//! [`Forwarded`]: holds proposals from other members while this member cannot accept them.
 //!
-//! A raft leader takes no proposals while it hands over leadership, and other members pass
-//! theirs on to it until they hear of its successor. raft would drop them, and their callers
-//! would wait in vain. So they wait here until there is a raft leader that takes them: this
-//! member again, or the successor, to which this member passes them on.
+//! A leader accepts no proposals during a leadership transfer, but followers keep forwarding theirs
+//! until they learn of its successor. raft would drop those proposals, and their callers would wait
+//! in vain. So the proposals wait here until a leader accepts them: this member again, or its
+//! successor, to which this member forwards them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use prost::Message as _;
 use crate::budget;
 use kat_proto::kat::peer::Message;
 
-/// Bytes that wait; a proposal beyond is lost, and its caller times out.
+/// The maximum bytes of queued forwarded proposals. A further one is dropped; its caller times out.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Proposals that wait, the oldest first.
+/// Forwarded proposals that wait for a leader to accept them, the oldest first.
 #[derive(Default)]
 pub(in crate::replica) struct Forwarded {
     waiting: VecDeque<(Duration, Message)>,
@@ -24,7 +24,7 @@ pub(in crate::replica) struct Forwarded {
 }
 
 impl Forwarded {
-    /// Takes a proposal that has arrived now.
+    /// Queues a forwarded proposal that has arrived at `now`, or drops it if the queue is full.
     pub(in crate::replica) fn push(&mut self, message: Message, now: Duration) {
         let bytes = message.encoded_len();
         if self.bytes + bytes > budget::scaled_queue(BYTES_MAX) {
@@ -38,8 +38,8 @@ impl Forwarded {
         self.waiting.push_back((now, message));
     }
 
-    /// Returns those that arrived at `since` or later, and drops the others: their callers have
-    /// been told that they timed out.
+    /// Empties the queue, and returns the proposals that arrived at `since` or later. Older ones
+    /// are dropped, because their callers have already timed out.
     pub(in crate::replica) fn take(&mut self, since: Duration) -> impl Iterator<Item = Message> {
         self.bytes = 0;
         let waiting = std::mem::take(&mut self.waiting).into_iter();

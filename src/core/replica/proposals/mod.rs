@@ -1,8 +1,8 @@
-//! A proposal from its caller to the log, and its outcome back to the caller.
+//! The path of a proposal from its caller to the log, and of its outcome back to the caller.
 //!
-//! `propose` makes it, `admission` decides when, `pending` keeps its caller, and `batches` packs it
-//! into an entry.
-//! `forwarded` holds those of other members while this one takes none.
+//! `propose` creates a proposal, `admission` decides when it may enter the log, `pending` tracks
+//! its caller, and `batches` packs it into an entry. `forwarded` holds the proposals of other
+//! members while this member accepts none.
 
 pub(super) mod admission;
 pub(super) mod batches;

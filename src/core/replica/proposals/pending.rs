@@ -1,8 +1,8 @@
 //! [`Pending`]: the callers that wait for the outcome of a proposal.
 //!
-//! Proposals are numbered, and all have the same timeout: so the waiters are in
-//! one queue, ordered both by number and by deadline. A waiter is found by its
-//! index, and expired ones are in front.
+//! Proposals are numbered (`count`), and all have the same timeout. So the waiters are in one queue
+//! that is ordered both by number and by deadline. A waiter is found by its offset in the queue,
+//! and expired waiters are at the front.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,29 +15,28 @@ use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
 use crate::tasks::boxed;
 
-/// Waiters at a time; a proposal beyond is refused as too many requests.
+/// The maximum number of waiting callers. A further proposal gets "too many requests".
 const WAITERS_MAX: usize = 1 << 16;
 
-/// All proposals of this boot that wait for their outcome.
+/// The callers on this member that wait for the outcome of a proposal, by proposal number.
 ///
-/// - Every waiter is answered once: by the applier, by a refusal of raft, or
-///   because its time is up.
+/// - Every waiter is answered once: by the applier, because raft refused the proposal, or by a
+///   timeout.
 pub(in crate::replica) struct Pending {
     ring: Mutex<Ring>,
 }
 
-/// Waiters at a time for a change of members; one beyond is refused as too many
-/// requests.
+/// The maximum number of callers waiting for a membership change. More get "too many requests".
 const UNTIMED_MAX: usize = 256;
 
 struct Ring {
-    /// The count of the first place.
+    /// The proposal number of the first slot in `places`.
     first: u64,
     places: VecDeque<Option<Waiter>>,
     waiting: usize,
-    /// The highest count that was applied.
+    /// The highest proposal number that was applied.
     applied: u64,
-    /// Waiters without a deadline of their own.
+    /// The waiters for membership changes, which have no deadline.
     untimed: BTreeMap<u64, Waiter>,
     is_closed: bool,
 }
@@ -45,7 +44,7 @@ struct Ring {
 struct Waiter {
     answer: oneshot::Sender<Outcome>,
     deadline: Duration,
-    /// Held until the proposal is answered or lost; its caller may have gone long before.
+    /// The admission permit, held until the proposal is answered or lost, even if the caller left.
     ticket: Option<Ticket>,
     meter: Option<Meter>,
     /// The runtime that the waiting task lives in.
@@ -53,7 +52,7 @@ struct Waiter {
 }
 
 impl Pending {
-    /// No caller waits; counts begin at 1.
+    /// Creates an empty set of waiters. Proposal numbers begin at 1.
     pub(in crate::replica) fn new() -> Pending {
         let ring = Ring {
             first: 1,
@@ -66,7 +65,7 @@ impl Pending {
         Pending { ring: Mutex::new(ring) }
     }
 
-    /// Takes a waiter and gives it a count.
+    /// Registers a caller that waits until `deadline`, and returns its proposal number.
     pub(in crate::replica) fn register(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -75,7 +74,7 @@ impl Pending {
         self.register_with(answer, deadline, None, None)
     }
 
-    /// Does the same for a proposal that was admitted with a ticket.
+    /// Registers a caller with its admission ticket and its meter, and returns its proposal number.
     pub(in crate::replica) fn register_with(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -97,9 +96,9 @@ impl Pending {
         Ok(count)
     }
 
-    /// Drops the tickets of proposals that seem lost, so that they do not keep others waiting until
-    /// their time is up. Those are the ones due by `due` that a later one has overtaken, or all of
-    /// them if the log `is_idle`. Their callers go on waiting.
+    /// Releases the admission tickets of proposals that seem lost, so that they do not block other
+    /// proposals until they time out. A proposal seems lost if its deadline is at most `due`, and a
+    /// later proposal was applied or the log `is_idle`. Its caller keeps waiting.
     pub(in crate::replica) fn release_lost(&self, due: Duration, is_idle: bool) {
         let mut ring = self.ring.lock();
         let (first, end) = (ring.first, if is_idle { u64::MAX } else { ring.applied });
@@ -110,7 +109,7 @@ impl Pending {
         drop(tickets);
     }
 
-    /// Takes a waiter without a deadline.
+    /// Registers a caller without a deadline, for a membership change. Returns its proposal number.
     pub(in crate::replica) fn register_untimed(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -124,7 +123,7 @@ impl Pending {
         if ring.untimed.len() >= UNTIMED_MAX {
             return Err(Unavailable::Overloaded);
         }
-        // It has a count of its own, and no place among those with a deadline.
+        // The waiter needs a unique number, so it uses up an empty slot of the timed queue.
         let count = ring.first + ring.places.len() as u64;
         ring.places.push_back(None);
         ring.trim();
@@ -135,7 +134,7 @@ impl Pending {
         Ok(count)
     }
 
-    /// Whether the waiter without a deadline of this count still waits.
+    /// Whether the caller of the membership change with proposal number `count` still waits.
     pub(in crate::replica) fn is_waiting_untimed(&self, count: u64) -> bool {
         let ring = self.ring.lock();
         ring.untimed.get(&count).is_some_and(|waiter| !waiter.answer.is_closed())
@@ -146,7 +145,7 @@ impl Pending {
         self.ring.lock().timed(count).is_none_or(|waiter| waiter.deadline <= now)
     }
 
-    /// Whether the caller of this count still waits. One that has given up is forgotten.
+    /// Whether the caller of proposal `count` still waits. A caller that has given up is removed.
     pub(in crate::replica) fn still_waits(&self, count: u64) -> bool {
         let waits = self.ring.lock().timed(count).is_some_and(|waiter| !waiter.answer.is_closed());
         if !waits {
@@ -155,13 +154,13 @@ impl Pending {
         waits
     }
 
-    /// Drops a waiter whose proposal was never made.
+    /// Removes the waiter of proposal `count`, which was never proposed.
     pub(in crate::replica) fn forget(&self, count: u64) {
         let waiter = self.ring.lock().take(count);
         drop(waiter);
     }
 
-    /// Hands the meters of the waiters of these counts to `charge`.
+    /// For each proposal number in `work`, calls `charge` with the waiter's meter and the item.
     pub(in crate::replica) fn charge<T>(
         &self,
         work: impl Iterator<Item = (u64, T)>,
@@ -175,7 +174,7 @@ impl Pending {
         }
     }
 
-    /// Answers the waiters of these counts; waiters that have gone are skipped.
+    /// Sends each outcome to the waiter of its proposal number. Waiters that have gone are skipped.
     pub(in crate::replica) fn complete(&self, outcomes: impl Iterator<Item = (u64, Outcome)>) {
         let answered: Vec<_> = {
             let mut ring = self.ring.lock();
@@ -192,12 +191,12 @@ impl Pending {
         deliver(answered);
     }
 
-    /// Tells the waiters of these counts that nothing came of it.
+    /// Fails the waiters of the proposal numbers `counts` with the reason `why`.
     pub(in crate::replica) fn fail(&self, counts: &[u64], why: Unavailable) {
         self.complete(counts.iter().map(|count| (*count, Err(why.into()))));
     }
 
-    /// Answers those whose time is up; how many there were.
+    /// Fails the waiters whose deadline has passed, and returns their number.
     pub(in crate::replica) fn expire(&self, now: Duration) -> usize {
         let expired = self.ring.lock().take_expired(now);
         let count = expired.len();
@@ -207,7 +206,7 @@ impl Pending {
         count
     }
 
-    /// How many wait.
+    /// Returns the number of waiters that have a deadline.
     pub(in crate::replica) fn len(&self) -> usize {
         self.ring.lock().waiting
     }
@@ -217,7 +216,7 @@ impl Pending {
         self.ring.lock().is_closed = true;
     }
 
-    /// Tells all callers that the member has stopped.
+    /// Fails all waiters, because the member has stopped.
     pub(in crate::replica) fn abandon(&self) {
         self.close();
         let (all, untimed) = {
@@ -272,9 +271,8 @@ impl Ring {
 
 type Answer = (oneshot::Sender<Outcome>, Outcome);
 
-/// Answers many waiters, those of one runtime in one task of that runtime: it
-/// is woken once, from outside, and wakes its tasks itself, which costs it next
-/// to nothing, and their answers leave together.
+/// Sends outcomes to their waiters, with one task for each tokio runtime. The runtime is woken only
+/// once from outside and wakes its own tasks cheaply, and their responses are sent together.
 fn deliver(answered: Vec<(Waiter, Outcome)>) {
     let mut runtimes: Vec<(Id, Handle, Vec<Answer>)> = Vec::new();
     for (waiter, outcome) in answered {

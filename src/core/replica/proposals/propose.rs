@@ -16,7 +16,7 @@ use crate::tasks::boxed;
 use kat_proto::ids::MemberId;
 
 impl Replica {
-    /// Takes the round trip of a probe to another member; `None` if it has failed.
+    /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
     #[doc(hidden)]
     pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
         let (admission, voters) = (&self.shared().admission, self.reader().voters());
@@ -25,12 +25,11 @@ impl Replica {
         admission.follow(round_trips.of_commit(&voters, self.status().leader), voters.len());
     }
 
-    /// Puts a proposal into the inbox; the receiver is dropped unanswered only
-    /// if the member dies.
+    /// Queues a proposal without admission control, and returns the receiver of its outcome. The
+    /// receiver gets no answer only if the member crashes.
     ///
     /// # Errors
-    /// A command that is too large, too much that waits already, a member that
-    /// stops.
+    /// The command is too large, too many proposals are waiting, or the member is stopping.
     pub fn submit(
         &self,
         caller: &Caller,
@@ -54,7 +53,7 @@ impl Replica {
         let deadline = shared.now() + shared.timings.request_timeout;
         let count = shared.pending.register_with(answer, deadline, ticket, meter)?;
         let stamp = shared.journal.stamp(&*shared.clock).filter(|_| !shared.reader.is_compatible());
-        // The limit of a request is the same with an archive.
+        // The archive's stamp does not count against the size limit of a request.
         let bytes_max =
             shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));
         let accepted = match shared.encode_stamped(count, caller, request, stamp.as_ref()) {
@@ -68,20 +67,21 @@ impl Replica {
         accepted.map(|()| outcome)
     }
 
-    /// Proposes, and waits for the outcome or the request timeout. Before that, the proposal
-    /// waits for the turn of its connection if the member has many under way.
+    /// Proposes a request, and waits for its outcome or the request timeout. If the member has many
+    /// proposals in flight, the request first waits for its connection's turn.
     ///
     /// # Errors
-    /// A refusal of the store, or that nothing is known to have come of it.
+    /// The store rejects the request, or the member is unavailable and the outcome may be unknown.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
         let turn = self.await_turn(caller, &request).await?;
         self.propose_in_turn(caller, request, turn).await
     }
 
-    /// The first half of [`Replica::propose`]: waits until the request may be proposed.
+    /// The first half of [`Replica::propose`]: waits until the request is admitted. Returns its
+    /// ticket, or `None` for a request that bypasses admission control.
     ///
     /// # Errors
-    /// Too much waits already, or the member applies nothing.
+    /// Too many proposals are waiting, or the member applies nothing for the request timeout.
     #[doc(hidden)]
     pub async fn await_turn(
         &self,
@@ -96,7 +96,7 @@ impl Replica {
         let Some(cost) = shared.reader.effort(request) else { return Ok(None) };
         let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
         let ticket = shared.admission.admit(request, cost, progress, &*shared.clock, limit).await?;
-        // The ticket is held, so at most one window of writes goes on after the longest delay.
+        // The ticket is held, so at most one window of writes proceeds after the longest delay.
         if progress.flush_lag.is_excessive() && matches!(request, Request::Put(_) | Request::Txn(_))
         {
             let flushed = progress.until(|| !progress.flush_lag.is_excessive());
@@ -108,7 +108,7 @@ impl Replica {
     /// The second half of [`Replica::propose`]. It proposes at once, so that its future is small.
     ///
     /// # Errors
-    /// A refusal of the store, or that nothing is known to have come of it.
+    /// The store rejects the request, or the member is unavailable and the outcome may be unknown.
     #[doc(hidden)]
     pub fn propose_in_turn(
         &self,
@@ -120,8 +120,8 @@ impl Replica {
         if let Ok(runtime) = Handle::try_current()
             && let Some(delay) = shared.inbox.delay_wake()
         {
-            // The proposals that have arrived on this thread share one wake-up, and one entry. It
-            // takes a task: this future may belong to a client that has stopped reading.
+            // The proposals that have arrived on this thread share one wake-up and one entry. That
+            // needs a task, because this future may belong to a client that has stopped reading.
             runtime.spawn(boxed(async move {
                 yield_now().await;
                 drop(delay);
@@ -131,7 +131,7 @@ impl Replica {
         let submitted = self.submit_with(caller, request, ticket, Some(meter.clone()));
         async move {
             let _meter = meter;
-            // The waiter may have gone down with the member.
+            // The waiter is dropped if the member crashes.
             submitted?.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
         }
     }

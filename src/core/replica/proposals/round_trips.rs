@@ -1,22 +1,22 @@
 //! [`RoundTrips`]: how long a commit waits for the network.
 //!
-//! The samples come from probes on connections of their own. The time of a commit would not do: it
-//! grows with the window of the admission, which would then widen itself.
+//! The samples come from probes on separate connections. The commit latency is no substitute: it
+//! grows with the admission window, which would then keep widening itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use kat_proto::ids::MemberId;
 
-/// The samples of a member, of which the shortest counts: a busy member responds late.
+/// The round-trip samples kept per member. The shortest counts, as a busy member responds late.
 const SAMPLES: usize = 8;
 
-/// The recent round trips to the other voters.
+/// The recent round-trip times to the other voters.
 #[derive(Default)]
 pub(in crate::replica) struct RoundTrips(BTreeMap<MemberId, VecDeque<Duration>>);
 
 impl RoundTrips {
-    /// Adds a sample; `None` if the member has not responded.
+    /// Adds a round-trip sample for a member. `None`, for no response, discards its samples.
     pub(super) fn add(&mut self, member: MemberId, sample: Option<Duration>) {
         let Some(sample) = sample else { return drop(self.0.remove(&member)) };
         let samples = self.0.entry(member).or_default();
@@ -24,8 +24,8 @@ impl RoundTrips {
         samples.truncate(SAMPLES);
     }
 
-    /// Returns the round trip to the raft leader, plus that to the nearest quorum. This member's
-    /// quorum stands in for the leader's.
+    /// Estimates the network time of a commit: the round trip to the leader, plus the round trip to
+    /// the nearest quorum. This member's nearest quorum approximates the leader's.
     pub(super) fn of_commit(&mut self, voters: &[MemberId], leader: Option<MemberId>) -> Duration {
         self.0.retain(|member, _| voters.contains(member));
         let shortest = |member: &MemberId| self.0.get(member)?.iter().min().copied();

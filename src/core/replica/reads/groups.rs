@@ -1,7 +1,7 @@
 //! [`ReadGroups`]: lets the linearizable reads of one thread share their wait.
 //!
-//! A thread that serves connections takes all requests that have arrived, and then asks raft once
-//! for all of them. It is woken once with the answer, so its responses leave in few writes.
+//! A thread that serves connections reads all requests that have arrived, and then requests one
+//! read index for all of them. It is woken once with the result, so its responses need few writes.
 
 use futures::FutureExt as _;
 use futures::future::Shared;
@@ -13,15 +13,16 @@ use crate::replica::failure::Unavailable;
 
 type Outcome = Result<(), Unavailable>;
 
-/// The group that is forming in each runtime.
+/// For each tokio runtime, the open group of linearizable reads that will share one read index.
 #[derive(Default)]
 pub(in crate::replica) struct ReadGroups {
     forming: Mutex<Vec<(Id, Shared<oneshot::Receiver<Outcome>>)>>,
 }
 
 impl ReadGroups {
-    /// Joins the group of a runtime, and returns the outcome of that group. The first read also
-    /// gets the sender: it must start a task that calls [`ReadGroups::close`] before it asks raft.
+    /// Adds a read to a runtime's open group, and returns the future of the group's outcome. The
+    /// first read also gets the sender, and must start a task that calls [`ReadGroups::close`]
+    /// before it requests the read index.
     pub(in crate::replica) fn join(
         &self,
         runtime: Id,
@@ -39,8 +40,8 @@ impl ReadGroups {
         (outcome.map(|outcome| outcome.unwrap_or(Err(Unavailable::Stopped))), sender)
     }
 
-    /// Ends the group of a runtime. A later read must not use an index that was asked for before
-    /// it came.
+    /// Closes a runtime's open group. A later read must not use a read index that was requested
+    /// before that read arrived.
     pub(in crate::replica) fn close(&self, runtime: Id) {
         self.forming.lock().retain(|(id, _)| *id != runtime);
     }

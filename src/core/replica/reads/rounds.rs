@@ -1,9 +1,8 @@
 //! [`Reads`]: linearizable reads that wait for raft's read index.
 //!
-//! One round is in flight on behalf of all reads that had come before it, one
-//! is forming (raft thesis §6.4). raft drops a round without a word when there
-//! is no raft leader, or one that has not committed in its term: a timer of ours
-//! asks again.
+//! One ReadIndex round is in flight for all reads that arrived before it, while later reads wait
+//! for the next round (raft thesis §6.4). raft silently drops a request when there is no leader, or
+//! the leader has not committed in its term, so a timer here repeats it.
 
 use std::time::Duration;
 
@@ -11,21 +10,21 @@ use tokio::sync::oneshot;
 
 use kat_proto::ids::LogIndex;
 
-/// A round without an answer is asked for again after this long; etcd's number.
+/// The time after which an unanswered ReadIndex request is repeated, as in etcd.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Reads that wait, in the hands of the driver.
+/// The linearizable reads that wait in the driver for a read index.
 ///
-/// - A round that is asked for again gets a new number; an answer to any of its
-///   numbers holds for all its reads, which came before the first.
+/// - A repeated round gets a new number. A response to any of its numbers is valid for all its
+///   reads, because they arrived before the first request.
 pub(in crate::replica) struct Reads {
     patience: Duration,
     last_round: u64,
     in_flight: Option<Round>,
     forming: Vec<Read>,
-    /// Rounds that were asked for again because no answer came.
+    /// The number of rounds that were repeated after a timeout, for the metrics.
     slow: u64,
-    /// Reads that were dropped.
+    /// The number of reads that timed out, for the metrics.
     failed: u64,
 }
 
@@ -39,27 +38,27 @@ struct Round {
 struct Read {
     answer: oneshot::Sender<LogIndex>,
     deadline: Duration,
-    /// Whether it counts as slow or failed; a probe does not.
+    /// Whether the read counts in the metrics of slow and failed reads. A probe does not.
     counts: bool,
 }
 
 impl Reads {
-    /// No reads; one that waits longer than `patience` is dropped.
+    /// Creates an empty queue, whose reads time out after `patience`.
     pub(in crate::replica) fn new(patience: Duration) -> Reads {
         Reads { patience, last_round: 0, in_flight: None, forming: Vec::new(), slow: 0, failed: 0 }
     }
 
-    /// A read wants an index.
+    /// Queues a client's read for the next ReadIndex round.
     pub(in crate::replica) fn ask(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
         self.forming.push(Read { answer, deadline: now + self.patience, counts: true });
     }
 
-    /// The member wants an index for a check of its own.
+    /// Queues a health probe for the next ReadIndex round. The metrics do not count it.
     pub(in crate::replica) fn probe(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
         self.forming.push(Read { answer, deadline: now + self.patience, counts: false });
     }
 
-    /// The number of a round to ask raft for now, if there is one.
+    /// Starts or repeats a round if that is due, and returns the number to request from raft.
     pub(in crate::replica) fn next_round(&mut self, now: Duration) -> Option<u64> {
         match &mut self.in_flight {
             Some(round) if now < round.asked + RETRY_AFTER && !round.asks_again => return None,
@@ -79,24 +78,24 @@ impl Reads {
         Some(self.last_round)
     }
 
-    /// Whether reads wait for raft's answer; others can wait meanwhile.
+    /// Whether a ReadIndex round is in flight, so that new reads need not wake the driver.
     pub(in crate::replica) fn is_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// Whether a round can begin.
+    /// Whether reads are waiting and no round is in flight.
     pub(in crate::replica) fn is_due(&self) -> bool {
         self.in_flight.is_none() && !self.forming.is_empty()
     }
 
-    /// Something has changed that may have cost the round in flight.
+    /// Has the round in flight repeated at once, because raft may have dropped it.
     pub(in crate::replica) fn ask_again(&mut self) {
         if let Some(round) = &mut self.in_flight {
             round.asks_again = true;
         }
     }
 
-    /// raft has confirmed the read index of a round.
+    /// Sends the confirmed read index to all reads of a round. Ignores an outdated round.
     pub(in crate::replica) fn on_ready(&mut self, round: u64, index: LogIndex) {
         let Some(answered) = self.in_flight.take_if(|in_flight| in_flight.first <= round) else {
             return;
@@ -107,7 +106,7 @@ impl Reads {
         }
     }
 
-    /// Drops the reads whose time is up, or whose callers have gone.
+    /// Drops the reads that have timed out, or whose callers have gone.
     pub(in crate::replica) fn expire(&mut self, now: Duration) {
         let mut failed = 0;
         let mut waits = |read: &Read| {
@@ -123,7 +122,7 @@ impl Reads {
         self.in_flight.take_if(|round| round.reads.is_empty());
     }
 
-    /// Rounds that were slow and reads that failed since the last time.
+    /// Returns and resets the numbers of slow rounds and of failed reads.
     pub(in crate::replica) fn take_counts(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.slow), std::mem::take(&mut self.failed))
     }
@@ -171,7 +170,7 @@ mod tests {
         assert_eq!(reads.next_round(Duration::ZERO), Some(1));
         assert_eq!(reads.next_round(RETRY_AFTER - Duration::from_millis(1)), None);
         assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
-        // The first may have been on its way all the time.
+        // The response to the first request may only have been delayed.
         reads.on_ready(1, LogIndex(3));
         assert_eq!(read.try_recv(), Ok(LogIndex(3)));
         assert_eq!(reads.next_round(RETRY_AFTER * 3), None);

@@ -1,7 +1,7 @@
-//! [`Leaving`]: writes a stopped member of a compatible cluster as the files of stock etcd.
+//! [`Leaving`]: exports a stopped member in the compatible phase as the files of stock etcd.
 //!
-//! The store becomes the database and a `.snap` file as it is. All later entries go into the WAL,
-//! with the same term and vote.
+//! The store becomes the bbolt database and a `.snap` file, at its current applied index. All later
+//! entries go into the WAL, with the same term and vote.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl From<consensus::Damaged> for NoWayBack {
     }
 }
 
-/// A member that can go back to etcd.
+/// The export of a stopped member to etcd's files, after checking that it can go back to etcd.
 pub struct Leaving {
     log: Arc<dyn Engine>,
     state: Arc<dyn Engine>,
@@ -50,8 +50,8 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Checks that etcd can continue the log of a member. If 3.4 would misread an entry, the
-    /// committed ones are applied first.
+    /// Checks that etcd can continue a member's log. If etcd 3.4 would misread an entry, the
+    /// committed entries are applied first, and the check is repeated.
     pub fn new(engines: &Engines) -> Result<Leaving, NoWayBack> {
         match Leaving::check(engines) {
             Err(NoWayBack::Misread(_)) => {
@@ -83,7 +83,7 @@ impl Leaving {
         transfer::export(&*log, view.position.0, |entry| {
             let (index, data) = (entry.index, &entry.data);
             log_bytes += data.len() as u64;
-            // An entry that kat cannot read is a reason to go back, unless it is one of kat.
+            // An entry that kat cannot read is a reason to go back, unless it is in kat's format.
             let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);
             match read_subject(entry) {
                 _ if is_own => Err(NoWayBack::Finishing),
@@ -100,7 +100,7 @@ impl Leaving {
         self.identity
     }
 
-    /// Returns the last entry that the database holds.
+    /// Returns the index and term of the last entry that the exported database holds.
     pub fn position(&self) -> (LogIndex, Term) {
         self.view.position
     }
@@ -109,7 +109,7 @@ impl Leaving {
         self.view.roster.version()
     }
 
-    /// Returns about how many bytes the database and the WAL take.
+    /// Returns the approximate sizes of the exported database and WAL, in bytes.
     pub fn bytes(&self) -> (u64, u64) {
         (self.state.disk_bytes(), self.log_bytes)
     }
@@ -123,7 +123,7 @@ impl Leaving {
         (self.view.position.0.0 > 0).then(|| write_snap(&self.view))
     }
 
-    /// Writes the only file of the WAL.
+    /// Writes the whole WAL as a single file.
     pub fn write_wal(&self, file: &mut impl Write) -> Result<(), NoWayBack> {
         let mut wal = Writer::default();
         let Identity { cluster, member } = self.identity;

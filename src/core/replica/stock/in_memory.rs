@@ -19,7 +19,7 @@ use crate::replica::replica::Replica;
 use crate::store::stock::{self, Limits};
 use kat_proto::kat::peer;
 
-/// The files of a stock member.
+/// The database, `.snap` file and WAL of a stock etcd member, in memory.
 #[derive(Clone, Debug, Default)]
 pub struct EtcdFiles {
     #[doc(hidden)]
@@ -31,7 +31,7 @@ pub struct EtcdFiles {
 }
 
 impl EtcdFiles {
-    /// Converts a stopped member; `None` if it has no way back.
+    /// Converts a stopped kat member to etcd's files; `None` if it cannot go back to etcd.
     pub fn of(engines: &Engines) -> Option<EtcdFiles> {
         let member = Leaving::new(engines).ok()?;
         let mut files = EtcdFiles { snap: member.snap(), ..EtcdFiles::default() };
@@ -40,7 +40,7 @@ impl EtcdFiles {
         Some(files)
     }
 
-    /// Writes a member into empty engines, which counts its boots from `boot`.
+    /// Converts the files to a kat member in empty engines. Its boot numbers start at `boot`.
     ///
     /// # Errors
     /// The reason why the files are refused.
@@ -65,13 +65,13 @@ impl EtcdFiles {
     }
 }
 
-/// Makes a new member compatible.
+/// Puts a new member into the compatible phase of a migration.
 pub fn begin_compatible(engines: &Engines) {
     stock::begin_compatible(&*engines.states.open(0).expect("the member exists"));
 }
 
-/// Returns the database of a compatible member, and sets the snapshot of the message that goes
-/// with it; `None` for any other member.
+/// Returns the store of a member in the compatible phase as a bbolt database, and sets the matching
+/// snapshot in `message`; `None` in any other phase.
 pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>> {
     let written = replica.reader().export_for_etcd(|view| {
         message.snapshot = Some(view.raft_snapshot());
@@ -83,12 +83,12 @@ pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>>
 /// Imports the result of [`export`].
 ///
 /// # Panics
-/// It is refused.
+/// The member refuses the snapshot.
 pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> Received {
     replica.import_etcd(message, Cursor::new(database)).expect("a member has written the snapshot")
 }
 
-/// Proposes the end of the migration on a leader; `None` if it is finished there.
+/// Proposes the end of the migration on a leader; `None` if it is already finished there.
 pub fn finish(replica: &Replica) -> Option<oneshot::Receiver<Outcome>> {
     let members = replica.reader().is_compatible().then(|| replica.reader().membership())?;
     replica.submit_finish(members, "3.7.0".to_owned()).ok()

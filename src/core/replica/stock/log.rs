@@ -1,4 +1,4 @@
-//! [`EtcdLog`]: the records of etcd's WAL, and the entries that they amount to.
+//! [`EtcdLog`]: reads the records of etcd's WAL, and resolves them into log entries.
 //!
 //! The WAL is append-only, so an entry replaces those at and after its index. Only the positions
 //! of entries stay in memory.
@@ -16,16 +16,16 @@ use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{self, Record, SnapshotRecord};
 use kat_proto::kat::peer::{self, EntryType};
 
-/// No index or term may reach this, because raft adds to them.
+/// The exclusive upper bound of an index or term in a WAL, so that raft's sums cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
-/// The position of an entry in the log and in the files.
+/// The metadata of one WAL entry: its index, term and size, and its location in the WAL files.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Located {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) bytes: u64,
-    /// `None` if kat cannot read the entry.
+    /// The kind of state that the entry changes; `None` if kat cannot read the entry.
     pub(super) subject: Option<Subject>,
     file: usize,
     offset: u64,
@@ -34,11 +34,11 @@ pub(super) struct Located {
 #[derive(Clone, Copy)]
 enum Event {
     Entry(Located),
-    /// An index and its term.
+    /// A snapshot record, with its index and term.
     Snapshot(u64, u64),
 }
 
-/// The WAL of a stopped member.
+/// The WAL of a stopped etcd member.
 pub struct EtcdLog<F> {
     files: Vec<F>,
     identity: Identity,
@@ -47,17 +47,17 @@ pub struct EtcdLog<F> {
     has_commands: bool,
 }
 
-/// The log that continues a database.
+/// The entries and the hard state of a WAL, aligned with the applied index of etcd's database.
 pub(super) struct Aligned {
-    /// The last entry that the database holds.
+    /// The index and term of the last entry that the database holds.
     pub(super) position: (LogIndex, Term),
-    /// Consecutive entries. If there are any, they include that position or begin right after it.
+    /// Consecutive entries. If there are any, they include `position` or begin right after it.
     pub(super) entries: Vec<Located>,
     pub(super) hard_state: peer::HardState,
 }
 
 impl<F: Read + Seek> EtcdLog<F> {
-    /// Reads and verifies the files of a WAL, which come with their names, the oldest first.
+    /// Reads and verifies the files of a WAL, given as `(name, file)` with the oldest first.
     pub fn read(files: Vec<(String, F)>) -> Result<EtcdLog<F>, Unfit> {
         let identity = Identity { cluster: ClusterId(0), member: MemberId(0) };
         let (hard_state, events) = Default::default();
@@ -121,8 +121,8 @@ impl<F: Read + Seek> EtcdLog<F> {
         self.identity
     }
 
-    /// Returns the snapshots that count, the newest first: a crash may have left the record of one
-    /// that was never committed.
+    /// Returns the index and term of each committed snapshot record, the newest first. A crash may
+    /// have left the record of a snapshot that was never committed.
     pub fn snapshots(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.events.iter().rev().filter_map(|event| match *event {
             Event::Snapshot(index, term) if (1..=self.hard_state.commit).contains(&index) => {
@@ -132,13 +132,13 @@ impl<F: Read + Seek> EtcdLog<F> {
         })
     }
 
-    /// Tells whether a restore has written the log, and etcd has not served from it since.
+    /// Whether a snapshot restore has written this WAL, and etcd has not served from it since.
     pub fn is_restored(&self) -> bool {
         let newest = self.snapshots().next().map(|(index, _)| index.0);
         !self.has_commands && self.hard_state.term == 1 && newest == Some(self.hard_state.commit)
     }
 
-    /// Reads an entry again.
+    /// Reads a whole entry from its location in the WAL files.
     pub(super) fn entry(&mut self, located: &Located) -> Result<peer::Entry, Unfit> {
         decode(wal::read_at(&mut self.files[located.file], located.offset)?)
     }
@@ -152,7 +152,7 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(())
     }
 
-    /// Finds the entries that continue a database.
+    /// Finds the entries that continue from the database's applied index, and their hard state.
     pub(super) fn align(&self, database: &Facts) -> Result<Aligned, Unfit> {
         let applied = database.index.0;
         if applied.max(database.term.0) >= COUNT_MAX {
@@ -192,7 +192,7 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(Aligned { position: (LogIndex(applied), Term(term)), entries, hard_state })
     }
 
-    /// Returns the entries that were not replaced, from the last gap on.
+    /// Returns the entries that no later record has overwritten, starting after the last gap.
     fn resolve(&self, applied: u64) -> Result<Vec<Located>, Unfit> {
         let mut entries: Vec<Located> = Vec::new();
         for event in &self.events {
@@ -223,7 +223,7 @@ impl<F: Read + Seek> EtcdLog<F> {
     }
 }
 
-/// Finds an index in consecutive entries.
+/// Returns the entry with `index` in a slice of consecutive entries.
 fn find(entries: &[Located], index: u64) -> Option<&Located> {
     entries.get(usize::try_from(index.checked_sub(entries.first()?.index)?).ok()?)
 }
@@ -232,7 +232,8 @@ fn decode<T: Message + Default>(record: Record) -> Result<T, Unfit> {
     T::decode(record.data).map_err(damaged)
 }
 
-/// Returns the subject of an entry, if it is one of etcd that kat can apply.
+/// Returns the kind of state that an entry changes. Fails unless it is an etcd entry that kat can
+/// apply.
 pub(super) fn read_subject(entry: peer::Entry) -> Result<Subject, Unreadable> {
     let is_known = entry.r#type() != EntryType::ConfChangeV2 && entry.context.is_empty();
     let data = transfer::payload(entry).map_err(Unreadable::Malformed)?;

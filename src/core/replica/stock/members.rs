@@ -8,25 +8,25 @@ use crate::store::stock::{Facts, Limits, Roster, Updates, Votes};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::LogIndex;
 
-/// The contents of the newest `.snap` file.
+/// The index and the membership in etcd's newest `.snap` file, from which the WAL is replayed.
 pub struct Base {
     pub(crate) index: LogIndex,
-    /// The v2 store, if the members of the database may be outdated.
+    /// The member list of the v2 store, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
     pub(crate) votes: Option<Votes>,
 }
 
 impl Base {
-    /// Returns the state before the first entry.
+    /// Returns the base for a member without a `.snap` file: the state before the first entry.
     pub fn empty(needs_roster: bool) -> Base {
         Base { index: LogIndex(0), roster: needs_roster.then(Roster::default), votes: None }
     }
 }
 
-/// An entry that changes the members or the cluster version, and its index.
+/// The index and data of an entry that changes the membership or the cluster version.
 pub(super) type Change = (u64, Bytes);
 
-/// The members at some entry.
+/// etcd's member list and raft's configuration as of one log entry. The two may disagree.
 #[derive(Clone)]
 pub(super) struct Configuration {
     /// The members as etcd lists them.
@@ -35,8 +35,8 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    /// Returns the members at the last entry of a database. `changes` are those between the base
-    /// and that entry; `None` if the WAL lacks some.
+    /// Returns the configuration at the database's last entry. `changes` are the membership entries
+    /// between `base` and that entry; `None` if the WAL lacks some.
     pub(super) fn of(
         base: Base,
         changes: Option<&[Change]>,
@@ -56,7 +56,7 @@ impl Configuration {
         Ok(if is_older && is_known { older } else { newer })
     }
 
-    /// From 3.6 on, the database has the list.
+    /// Takes the member list from the database, which is authoritative from etcd 3.6 on.
     fn of_database(
         base: Option<Votes>,
         changes: Option<&[Change]>,
@@ -88,8 +88,8 @@ impl Configuration {
         Ok(self)
     }
 
-    /// Refuses a list with other members than raft has: kat would check changes against another
-    /// list than stock members do.
+    /// Refuses a member list whose members differ from raft's configuration. kat would then check
+    /// membership changes against another list than stock members do.
     pub(super) fn check(&self) -> Result<(), Unfit> {
         let list = self.roster.members();
         if let Some(voter) = self.votes.unlisted_voter(&list) {
@@ -99,7 +99,7 @@ impl Configuration {
         if strangers.is_empty() { Ok(()) } else { Err(Unfit::Strangers(strangers)) }
     }
 
-    /// Returns the members that are listed with another role than raft gives them, as listed.
+    /// Returns the members whose listed role, voter or learner, differs from their role in raft.
     pub(super) fn mislisted(&self) -> Vec<Member> {
         let (mut list, assigned) =
             (self.roster.members(), self.votes.assign(self.roster.members()));
@@ -107,10 +107,10 @@ impl Configuration {
         list
     }
 
-    /// Returns the members after kat has applied later entries.
+    /// Returns the member list as it will be once kat has applied `changes`.
     ///
     /// # Errors
-    /// Stock members may have got other voters from those entries.
+    /// Stock etcd members may have derived different voters from `changes`.
     pub(super) fn after(&self, changes: &[Change], limits: Limits) -> Result<Roster, Unfit> {
         let mut own = self.clone();
         self.votes.assign(self.roster.members()).into_iter().for_each(|it| own.roster.set(it));

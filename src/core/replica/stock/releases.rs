@@ -7,9 +7,11 @@ use super::unfit::Unfit;
 use crate::store::stock::{Review, Subject};
 use kat_proto::ids::LogIndex;
 
-/// Returns the first such entry that the database lacks. Among the last `kept` entries, one that
-/// the database holds is marked as unreadable: the new log then begins after it, and a member that
-/// lags gets its result in a snapshot.
+/// Returns the index of the first unapplied entry whose result depends on the etcd release.
+///
+/// If such an entry is already applied and among the last `kept` entries, it is marked as
+/// unreadable. The new log then begins after it, and a lagging member gets its result in a
+/// snapshot.
 pub(super) fn review<F: Read + Seek>(
     log: &mut EtcdLog<F>,
     aligned: &mut Aligned,

@@ -10,11 +10,12 @@ use kat_proto::ids::LogIndex;
 use kat_proto::kat::etcd_log::SnapshotFile;
 use kat_proto::kat::peer;
 
-/// The largest v2 store that is read, which is etcd's limit between members. Members alone take
-/// kilobytes.
+/// The maximum size of a `.snap` file that is read, in bytes: etcd's limit between members. A v2
+/// store with only the member list takes kilobytes.
 pub const SNAP_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads the `.snap` file of an entry: raft's configuration, and the v2 store if it is needed.
+/// Decodes the `.snap` file at `index`: raft's configuration and, if `needs_roster`, the member
+/// list of the v2 store.
 pub fn read_base(index: LogIndex, file: Bytes, needs_roster: bool) -> Result<Base, Unreadable> {
     let snapshot = decode(file)?;
     let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
@@ -36,7 +37,7 @@ fn decode(file: Bytes) -> Result<peer::Snapshot, Unreadable> {
     peer::Snapshot::decode(file.data).map_err(malformed)
 }
 
-/// Returns the `.snap` file of a store.
+/// Encodes the `.snap` file for a view of the store.
 pub(super) fn write_snap(view: &View) -> Vec<u8> {
     let data = Bytes::from(view.raft_snapshot().encode_to_vec());
     SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()

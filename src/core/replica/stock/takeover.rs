@@ -1,8 +1,8 @@
-//! [`Takeover`]: makes a member of kat from the database and the WAL of a stock member.
+//! [`Takeover`]: creates a kat member from the database and the WAL of a stock etcd member.
 //!
-//! A takeover keeps every entry after the database, and applies none. etcd writes its commit index
-//! late, so dropping those entries could lose acknowledged writes. A new leader may still overwrite
-//! them, so applying them would be wrong too.
+//! A takeover keeps every entry after the database's applied index, and applies none. etcd writes
+//! its commit index late, so dropping those entries could lose acknowledged writes. A new leader
+//! may still overwrite them, so applying them would be wrong too.
 
 use std::io::{Read, Seek};
 
@@ -15,23 +15,24 @@ use crate::store::stock::{Facts, Limits, Review, Roster, Source, Subject};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, Term};
 
-/// The applied entries that are kept for members that lag, as in etcd, and their bytes.
+/// How many applied entries a takeover keeps for lagging members, as in etcd, up to
+/// `KEPT_BYTES_MAX`.
 const KEPT_ENTRIES_MAX: usize = 5000;
 const KEPT_BYTES_MAX: u64 = 16 << 20;
 
-/// A log that was verified against its database.
+/// An etcd WAL that was verified against its database, and is ready to be converted to kat's log.
 pub struct Takeover<F> {
     log: EtcdLog<F>,
     aligned: Aligned,
     source: Source,
-    /// The members and the cluster version, with the changes that the database lacks.
+    /// The member list and the cluster version after the last entry, including unapplied changes.
     newest: Roster,
     mislisted: Vec<Member>,
 }
 
 impl<F: Read + Seek> Takeover<F> {
-    /// Checks that kat can continue a log. The conditions in `database` are brought up to the last
-    /// entry.
+    /// Checks that kat can continue an etcd log. The conditions in `database`, such as alarms, are
+    /// updated to the log's last entry.
     pub fn new(
         mut log: EtcdLog<F>,
         database: &mut Facts,
@@ -67,7 +68,7 @@ impl<F: Read + Seek> Takeover<F> {
         Ok(Takeover { log, aligned, source, newest, mislisted })
     }
 
-    /// Returns the first entry after the database whose result depends on the release of etcd.
+    /// Returns the index of the first unapplied entry whose result depends on the etcd release.
     pub fn review(
         &mut self,
         review: &mut Review<impl Read + Seek>,
@@ -80,32 +81,32 @@ impl<F: Read + Seek> Takeover<F> {
         self.log.identity()
     }
 
-    /// Returns what the import of the database needs.
+    /// Returns the cluster id, log position and membership with which the database is imported.
     pub fn source(&self) -> &Source {
         &self.source
     }
 
-    /// Returns the members after the last entry.
+    /// Returns the member list as of the log's last entry.
     pub fn members(&self) -> Vec<Member> {
         self.newest.members()
     }
 
-    /// Returns the members that etcd lists with another role than raft gives them, as listed.
+    /// Returns the members that etcd lists with another role, voter or learner, than raft has.
     pub fn mislisted(&self) -> &[Member] {
         &self.mislisted
     }
 
-    /// Returns the cluster version after the last entry.
+    /// Returns the cluster version as of the log's last entry.
     pub fn cluster_version(&self) -> Option<&String> {
         self.newest.version()
     }
 
-    /// Returns the bytes of the entries that the new log gets.
+    /// Returns the total bytes of the entries that are copied to the new log.
     pub fn log_bytes(&self) -> u64 {
         kept(&self.aligned).1.iter().map(|entry| entry.bytes).sum()
     }
 
-    /// Writes the new log: every entry after the database, committed or not, and some before.
+    /// Writes kat's log: all unapplied entries, committed or not, and the newest applied ones.
     pub fn write_log(&mut self, engine: &dyn Engine) -> Result<(), Unfit> {
         let ((cut, entries), identity) = (kept(&self.aligned), self.identity());
         let entries = entries.iter().map(|entry| self.log.entry(entry));
@@ -113,7 +114,7 @@ impl<F: Read + Seek> Takeover<F> {
     }
 }
 
-/// Returns the position before the new log, and its entries.
+/// Returns the index and term before the new log's first entry, and the entries to copy.
 fn kept(Aligned { position, entries, .. }: &Aligned) -> ((LogIndex, Term), &[Located]) {
     let applied = entries.partition_point(|entry| entry.index <= position.0.0);
     let mut bytes = 0;
@@ -121,14 +122,14 @@ fn kept(Aligned { position, entries, .. }: &Aligned) -> ((LogIndex, Term), &[Loc
         bytes += entry.bytes;
         bytes <= KEPT_BYTES_MAX && entry.subject.is_some()
     };
-    // The first entry only gives its term to the cut, so a new member always gets a snapshot.
+    // The first entry only supplies the truncation point, so a new member always gets a snapshot.
     let candidates = entries[..applied].iter().skip(1).rev().take(KEPT_ENTRIES_MAX);
     let begin = applied - candidates.take_while(fits).count();
     let cut = entries[..begin].last().map(|entry| (LogIndex(entry.index), Term(entry.term)));
     (cut.unwrap_or(*position), &entries[begin..])
 }
 
-/// Reads the entries that change the members or the version.
+/// Reads those of `entries` that change the membership or the cluster version.
 fn read_changes<F: Read + Seek>(
     log: &mut EtcdLog<F>,
     entries: &[Located],
@@ -140,7 +141,7 @@ fn read_changes<F: Read + Seek>(
             Some(Subject::Members | Subject::MembersSince35) => {
                 changes.push((entry.index, transfer::payload(log.entry(entry)?).map_err(damaged)?));
             }
-            // The database holds any other request, but not one of the v2 API.
+            // The database has the result of any unreadable request, except one of the v2 API.
             None if has_v2_store && matches!(log.check(entry), Err(Unfit::V2Data)) => {
                 return Err(Unfit::V2Data);
             }

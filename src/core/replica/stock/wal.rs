@@ -22,24 +22,25 @@ use super::unfit::{Unfit, damaged};
 use kat_proto::kat::etcd_log::Record;
 use kat_proto::kat::etcd_log::record::Kind;
 
-/// A record holds one request. A longer one is damage, so no file makes the reader allocate more.
+/// The maximum size of a WAL record, which holds one request. A longer record counts as damage, so
+/// no file can make the reader allocate more.
 const RECORD_BYTES_MAX: u64 = 256 << 20;
 
-/// The unit in which a disk completes a write.
+/// The size of a disk sector, the unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// The bytes after the end of the log that are searched for later writes, and the most frames
-/// that are tried there.
+/// How many bytes after the apparent end of the WAL are searched for later writes. At most
+/// `SEARCH_FRAMES_MAX` frames are tried there.
 const SEARCH_BYTES_MAX: u64 = 4 << 20;
 const SEARCH_FRAMES_MAX: usize = 4096;
 
-/// The bytes of the length before a record. Frames are aligned to it.
+/// The size of the length field before each record, in bytes. Frames are aligned to this size.
 const HEAD_BYTES: usize = 8;
 
-/// Reads the files of a log in their order.
+/// Reads the files of a WAL in order, and verifies their running checksum.
 #[derive(Default)]
 pub(super) struct Reader {
-    /// `None` before the oldest file, whose first checksum cannot be verified.
+    /// The running CRC-32C; `None` before the oldest file, whose first checksum cannot be verified.
     checksum: Option<u32>,
 }
 
@@ -81,7 +82,7 @@ impl Reader {
         }
     }
 
-    /// Reads the frame at an offset, and returns its size too.
+    /// Reads the frame at `offset` in a file of `size` bytes. Returns it with its size in bytes.
     fn next(&mut self, file: &mut impl Read, offset: u64, size: u64) -> io::Result<(Frame, u64)> {
         let Some(left) = (size - offset).checked_sub(HEAD_BYTES as u64) else {
             return Ok((if offset == size { Frame::End } else { Frame::Torn }, 0));
@@ -120,12 +121,12 @@ pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Reco
     Record::decode(read_body(file, length.min(RECORD_BYTES_MAX), padding)?).map_err(damaged)
 }
 
-/// Reads the length of a record and of its padding.
+/// Reads a frame's length field, and returns the bytes of the record and of its padding.
 fn read_head(file: &mut impl Read) -> io::Result<(u64, u64)> {
     let mut head = [0; HEAD_BYTES];
     file.read_exact(&mut head)?;
     let head = u64::from_le_bytes(head);
-    // The highest bit says that there is padding, and the lowest three of that byte how much.
+    // The highest bit says that there is padding; the low three bits of the top byte say how much.
     Ok((head & (u64::MAX >> 8), if head >> 63 == 1 { head >> 56 & 7 } else { 0 }))
 }
 
@@ -137,7 +138,7 @@ fn read_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Byte
     Ok(bytes.into())
 }
 
-/// Tells whether the part of a record in some sector is all zeros.
+/// Whether a record at `offset` has only zeros within some disk sector, as after a torn write.
 fn has_empty_sector(offset: u64, record: &[u8]) -> bool {
     let before = usize::try_from(offset % SECTOR_BYTES as u64).unwrap_or(0);
     let (first, rest) = record.split_at((SECTOR_BYTES - before).min(record.len()));
@@ -145,7 +146,7 @@ fn has_empty_sector(offset: u64, record: &[u8]) -> bool {
     parts.any(|part| part.iter().all(|byte| *byte == 0))
 }
 
-/// Tells whether a sync is known to have followed the frame at an offset, which then is no torn
+/// Whether a sync is known to have followed the frame at `offset`, which then cannot be a torn
 /// write. etcd syncs after entries and their hard state, before it writes anything else.
 fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<bool> {
     file.seek(SeekFrom::Start(offset))?;
@@ -176,7 +177,7 @@ fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<b
     Ok(false)
 }
 
-/// Returns what may be the record of a frame at an offset, and the offset after it.
+/// If the bytes at `at` look like a frame, returns its record bytes and the offset after it.
 fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
     let (length, padding) = read_head(&mut bytes.get(at..)?).ok()?;
     let begin = at + HEAD_BYTES;
@@ -185,7 +186,7 @@ fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
     is_frame.then(|| (bytes.slice(begin..next - usize::try_from(padding).unwrap_or(0)), next))
 }
 
-/// Writes the files of a log.
+/// Writes records in etcd's WAL format, with their running checksum.
 #[derive(Default)]
 #[allow(unreachable_pub, reason = "exported with the feature `testing`")]
 pub struct Writer {
@@ -193,7 +194,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes a record. That of the kind `Checksum`, which begins a file, has the message `()`.
+    /// Writes one record. The `Checksum` record that begins a file takes `()` as its message.
     pub(crate) fn write(
         &mut self,
         file: &mut impl Write,

@@ -1,9 +1,9 @@
 //! [`Batch`]: the past events that a watcher gets in one response.
 //!
-//! As many revisions as in etcd go into one response, in however many slices of history they were
-//! read, unless gRPC's clients would refuse its size. That costs memory between the slices, and
-//! all streams share a bound: a batch that gets no memory is sent as it is, and the next response
-//! has the rest. The events of a large revision need a share of it too. Without one, they are read
+//! One response holds as many revisions as in etcd, from any number of history slices, unless gRPC
+//! clients would refuse its size. A batch uses memory between slices, and all streams share one
+//! budget: a batch that gets no more memory is sent as it is, and the next response has the rest.
+//! The events of a large revision also need a share of that budget. Without a share, they are read
 //! from the store while they are sent.
 
 use std::sync::Arc;
@@ -15,29 +15,29 @@ use super::fragments::{FRAME_BYTES_MAX, event_len};
 use crate::budget;
 use kat_proto::mvccpb::Event;
 
-/// The revisions in one response, as in etcd.
+/// The maximum number of revisions in one watch response, as in etcd.
 const REVISIONS_MAX: usize = 1000;
-/// The encoded events of a response with several revisions. With their defaults, gRPC's clients
-/// refuse a message above 4 MiB, and a watcher may lag here where it would not in etcd.
+/// The maximum bytes of encoded events in a response with several revisions. By default, gRPC
+/// clients refuse a message above 4 MiB, and a watcher may lag here where it would not in etcd.
 const ENCODED_BYTES_MAX: usize = (4 << 20) - FRAME_BYTES_MAX;
-/// What a batch may take while there is memory left.
+/// The maximum memory of one batch, in bytes, while the shared budget has room.
 const BYTES_MAX: usize = 16 << 20;
-/// Responses from this size on keep their memory until they are sent. The others are
-/// among the unsent bytes of their connection alone, as other small responses are.
+/// The size, in bytes, from which a response keeps its share of the budget until it is sent. A
+/// smaller response counts only towards its connection's unsent bytes.
 const LARGE_BYTES_MIN: usize = 512 << 10;
-/// What batches may take together.
+/// The memory budget, in bytes, that the batches of all streams share.
 const BATCH_MEMORY_BYTES: usize = 32 << 20;
-/// The unit in which memory is counted.
+/// The bytes that one permit of the budget's semaphore stands for.
 const UNIT_BYTES: usize = 1024;
 
-/// The events that a stream may hold without a share, under a memory limit.
+/// The bytes of events that a stream may hold outside the shared budget, under a memory limit.
 const LIMITED_FREE_BYTES: usize = 16 << 10;
 
-/// The memory for events that all streams share.
+/// The memory budget for watch events, which all streams share.
 #[derive(Clone, Debug)]
 pub(super) struct BatchMemory {
     units: Arc<Semaphore>,
-    /// The events that a stream may hold without a share.
+    /// The bytes of events that a stream may hold without a share of the budget.
     pub(super) free_bytes: usize,
 }
 
@@ -53,23 +53,23 @@ impl BatchMemory {
         BatchMemory { units: Arc::new(Semaphore::new(bytes / UNIT_BYTES)), free_bytes }
     }
 
-    /// The most that one stream could hold now.
+    /// Returns the most bytes of events that one stream could hold now.
     pub(super) fn room(&self) -> usize {
         (self.units.available_permits() * UNIT_BYTES).max(self.free_bytes)
     }
 }
 
-/// Returns the memory of an event.
+/// Estimates the memory of a response event, in bytes.
 pub(super) fn bytes_of(event: &Event) -> usize {
     size_of::<Event>() + event.encoded_len()
 }
 
-/// A part of the shared memory, until it is dropped.
+/// A reservation in the shared memory budget for watch events, released when it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Share(Option<OwnedSemaphorePermit>);
 
 impl Share {
-    /// Takes what another has, too.
+    /// Adds the reservation of `other` to this share.
     pub(super) fn merge(&mut self, other: Share) {
         match (&mut self.0, other.0) {
             (Some(mine), Some(other)) => mine.merge(other),
@@ -82,12 +82,12 @@ impl Share {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) * UNIT_BYTES
     }
 
-    /// Whether a stream may hold events of so many bytes; the share grows if they need one.
+    /// Whether a stream may hold `bytes` of events. Grows the share if necessary and possible.
     pub(super) fn covers(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
         bytes <= memory.free_bytes.max(self.bytes()) || self.grow_to(bytes, memory)
     }
 
-    /// Grows to so many bytes, if that much memory is left.
+    /// Grows the share to `bytes`. Returns false if the budget has too little left.
     fn grow_to(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
         let more = bytes.saturating_sub(self.bytes()).div_ceil(UNIT_BYTES);
         let more = u32::try_from(more).unwrap_or(u32::MAX);
@@ -99,12 +99,12 @@ impl Share {
     }
 }
 
-/// Events that go out together.
+/// Past events that a watcher gets in one response.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    /// The events, of whole revisions.
+    /// The events. A revision is never split between batches.
     events: Vec<Event>,
-    /// The memory that they take.
+    /// The share of the memory budget that covers the events.
     pub(super) share: Share,
     revisions: usize,
     bytes: usize,
@@ -112,14 +112,14 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Whether a revision may be added without sending the batch first.
+    /// Whether a revision's `events` fit into the response, without sending the batch first.
     pub(super) fn has_room_for(&self, events: &[Event]) -> bool {
         let more: usize = events.iter().map(event_len).sum();
         self.is_empty() || self.encoded_bytes + more <= ENCODED_BYTES_MAX
     }
 
-    /// Adds what the watcher wants of a revision; nothing counts as a revision,
-    /// too, if its range was concerned.
+    /// Adds the events that the watcher wants of one revision. A revision that changed the watched
+    /// range counts towards the limit even if all its events were filtered out.
     pub(super) fn add(&mut self, events: Vec<Event>) {
         self.revisions += 1;
         self.bytes += events.iter().map(bytes_of).sum::<usize>();
@@ -127,23 +127,22 @@ impl Batch {
         self.events.extend(events);
     }
 
-    /// Whether there is anything to tell.
+    /// Whether the batch has no events.
     pub(super) fn is_empty(&self) -> bool {
         self.events.is_empty()
     }
 
-    /// Whether it has as many revisions as it can.
+    /// Whether the batch has reached the maximum number of revisions.
     pub(super) fn is_full(&self) -> bool {
         self.revisions >= REVISIONS_MAX
     }
 
-    /// Whether another slice may be added to it; the memory for what it holds is
-    /// reserved by then.
+    /// Whether another history slice may be added. If so, the batch's memory is now reserved.
     pub(super) fn may_grow(&mut self, memory: &BatchMemory) -> bool {
         self.bytes < BYTES_MAX && self.share.grow_to(self.bytes, memory)
     }
 
-    /// The events, and the memory that they take until they are sent.
+    /// Returns the events, and the share of the memory budget to hold until they are sent.
     pub(super) fn end(self, memory: &BatchMemory) -> (Vec<Event>, Share) {
         let is_large = self.bytes >= LARGE_BYTES_MIN.min(memory.free_bytes);
         (self.events, if is_large { self.share } else { Share::default() })
@@ -162,7 +161,7 @@ mod tests {
 
     const SLICE_BYTES: usize = 512 << 10;
 
-    /// Fills a batch with slices until it must go.
+    /// Fills a batch with slices until it must be sent.
     fn filled(memory: &BatchMemory) -> Batch {
         let mut batch = Batch::default();
         while batch.may_grow(memory) {

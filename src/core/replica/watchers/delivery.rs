@@ -1,4 +1,4 @@
-//! Makes the responses of a stream from published revisions, and from slices of the history.
+//! Builds the responses of a watch stream from published revisions, and from slices of the history.
 
 use prost::Message as _;
 
@@ -48,7 +48,7 @@ impl WatchStream {
         self.send(note.number, note.revision, events);
     }
 
-    /// Sends a synced watcher to the history.
+    /// Unregisters a synced watcher, so that it catches up from the store's history.
     fn fall_behind(&mut self, number: u64) {
         let watcher = self.watchers.get_mut(&number).expect("it is synced");
         self.hub.unregister(&watcher.interest.range, number);
@@ -72,7 +72,8 @@ impl WatchStream {
         }
     }
 
-    /// Sends a revision whose events stay in the store, after the batch before it.
+    /// Sends the watcher's pending batch, and then a revision whose events are read from the store
+    /// while they are sent.
     fn send_long(&mut self, number: u64, fragments: Vec<EventRows>) {
         self.send_batch(number);
         let count = fragments.len();
@@ -97,10 +98,11 @@ impl WatchStream {
         )
     }
 
-    /// Takes a slice of history for a watcher, and registers it at the end. A watcher
-    /// that has begun a batch completes it first: a stream has no more than one.
+    /// Adds a slice of history to a watcher's batch, and registers the watcher once it has caught
+    /// up. A watcher completes its batch before the next watcher reads, so a stream holds only one
+    /// batch.
     pub(super) fn catch_up(&mut self, number: u64, slice: Option<Result<Slice, Rejection>>) {
-        // The client may have canceled it meanwhile.
+        // The client may have canceled the watcher meanwhile.
         let Some(watcher) = self.watchers.get(&number) else { return };
         let slice = slice.unwrap_or_else(|| self.read(watcher));
         let Some(current) = self.add(number, slice) else { return };
@@ -118,7 +120,7 @@ impl WatchStream {
         watcher.state = State::Synced;
         self.behind.remove(&number);
         while self.watchers[&number].next <= published {
-            // Responses must not pile up, so it tries again when those are sent.
+            // Responses must not pile up, so the watcher tries again once they are sent.
             if self.responses.len() > 1 {
                 self.fall_behind(number);
                 break;
@@ -135,8 +137,8 @@ impl WatchStream {
         Slice::read(self.hub.reader(), &watcher.interest, watcher.next, self.hub.batch_memory())
     }
 
-    /// Adds a slice of history to a watcher's batch; the store's revision when it was
-    /// read. `None` if the history was compacted, which ends the watcher.
+    /// Adds a slice of history to a watcher's batch. Returns the store's revision when the slice
+    /// was read; `None` if the history was compacted, which cancels the watcher.
     fn add(&mut self, number: u64, slice: Result<Slice, Rejection>) -> Option<Revision> {
         let Ok(slice) = slice else {
             self.end_compacted(number, Revision(self.hub.reader().compact_revision()));
@@ -165,8 +167,8 @@ impl WatchStream {
         Some(slice.current)
     }
 
-    /// Sends the batch of a watcher. Its header has a revision up to which the watcher then has all
-    /// events, because Node's `etcd3` resumes after the header.
+    /// Sends a watcher's batch. The header has a revision up to which the watcher then has all
+    /// events, because Node's `etcd3` resumes after the header's revision.
     fn send_batch(&mut self, number: u64) {
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         let (events, share) = std::mem::take(&mut watcher.batch).end(self.hub.batch_memory());

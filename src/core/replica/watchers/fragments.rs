@@ -5,15 +5,15 @@ use prost::{Message, length_delimiter_len};
 use kat_proto::etcdserverpb::WatchResponse;
 use kat_proto::mvccpb::Event;
 
-/// What the ids and the term may add to a header, and the mark of a fragment: the
-/// gRPC service fills them in later.
+/// The maximum bytes that the cluster id, member id, term and fragment flag add to a response. The
+/// gRPC service fills in the header later.
 const HEADER_BYTES: usize = 36;
 
-/// The most that a response takes besides its events.
+/// The maximum encoded size of a watch response without its events, in bytes.
 pub(super) const FRAME_BYTES_MAX: usize = HEADER_BYTES + 24;
 
-/// Splits a response of this encoded size or more between its events, greedily;
-/// all pieces but the last say that they are fragments.
+/// Splits a response whose encoded size is `bytes` or more into smaller ones, between events. All
+/// but the last have the `fragment` flag.
 ///
 /// - One event is never split, however large it is.
 pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchResponse> {
@@ -40,7 +40,7 @@ pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchRespo
     pieces
 }
 
-/// What an event adds to a response: its field's tag and length, and itself.
+/// Returns the encoded bytes that an event adds to a response, including its tag and length.
 pub(super) fn event_len(event: &Event) -> usize {
     let len = event.encoded_len();
     1 + length_delimiter_len(len) + len

@@ -1,32 +1,31 @@
-//! [`Holder`]: the client in whose name watchers were created, and what it may
-//! still read.
+//! [`Holder`]: the client that owns a watch stream, and the checks of its read permissions.
 
 use bytes::Bytes;
 
 use crate::store::{Caller, KeyRange, Reader, Rejection};
 
-/// The client of a stream.
+/// The authenticated client of a watch stream.
 ///
-/// - That its token has expired since does not matter, as in etcd: what counts is
-///   the user, its password and its rights.
+/// - As in etcd, the expiry of its token does not end the stream. Only the user, its password and
+///   its permissions count.
 #[derive(Clone, Debug, Default)]
 pub struct Holder {
-    /// The user, and the auth revision at which it was admitted.
+    /// The user, and the auth revision at which it was authenticated.
     pub caller: Caller,
-    /// The mark of its password, if it logged in with one.
+    /// The hash of the user's password, if the client logged in with a password.
     pub password: Option<Bytes>,
 }
 
 impl Holder {
-    /// Whether rights may have been reduced since the holder was admitted.
+    /// Whether permissions may have been reduced since the client was authenticated.
     pub(super) fn is_outdated(&self, reader: &Reader) -> bool {
         reader.is_auth_on()
             && !self.caller.is_agent
             && reader.auth_revision() != self.caller.auth_revision
     }
 
-    /// The caller as of now; `None` if it must log in again: it never did, or its
-    /// password has changed since, or its user is gone.
+    /// Returns the caller at the current auth revision; `None` if the client must log in: it never
+    /// did, its password has changed, or its user was deleted.
     pub(super) fn renewed(&self, reader: &Reader) -> Option<Caller> {
         if self.caller.is_agent {
             return Some(self.caller.clone());
@@ -39,7 +38,7 @@ impl Holder {
     }
 }
 
-/// Whether a caller may read a range that it watches.
+/// Checks that a caller has the permission to read a watched range.
 pub(super) fn may_watch(
     reader: &Reader,
     caller: &Caller,

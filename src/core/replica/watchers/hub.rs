@@ -16,19 +16,19 @@ use crate::budget;
 use crate::store::{Changes, KeyRange, Reader, Reduced};
 use kat_proto::ids::Revision;
 
-/// Changes that streams may still look up: half a second of the fastest writer.
-/// What falls out is read from history by those who were too slow.
+/// The maximum bytes of recent changes in the ring buffer: half a second of the fastest writer.
+/// Streams that are too slow read evicted changes from the store's history.
 const RING_BYTES_MAX: usize = 32 << 20;
-/// Watchers that leave under one hold of the lock; then the threads that wait for
-/// it, the applier most of all, have it first.
+/// How many watchers are unregistered before the hub's lock is yielded to waiting threads, above
+/// all the applier.
 const LEAVING_MAX: usize = 32;
-/// Streams that are visited under one hold of the lock.
+/// How many streams are visited before the hub's lock is released.
 const STREAMS_AT_ONCE: usize = 256;
 
-/// The hub: one ring buffer of changes for all streams.
+/// The hub that passes changes from the applier to all watch streams, through one ring buffer.
 pub struct Watchers {
     reader: Reader,
-    /// Everything at or below was posted.
+    /// The highest revision whose notes are all in the mailboxes.
     published: AtomicI64,
     closed: AtomicBool,
     alive: AtomicU64,
@@ -44,21 +44,21 @@ struct Inner {
     index: Index,
     ring: Ring,
     streams: BTreeMap<u64, Arc<Mailbox>>,
-    /// Streams that want to be woken by the next publication, whatever it is.
+    /// The mailboxes of streams that the next published revision wakes, whatever keys it changes.
     awaiting: Vec<Arc<Mailbox>>,
 }
 
 /// The revisions of the store and the hub when a watcher was registered.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// From the next revision on, the watcher will hear of everything.
+    /// The last published revision. The watcher is notified of all later revisions.
     pub(super) published: Revision,
-    /// The store's revision, the same or higher.
+    /// The store's revision, which is at least `published`.
     pub(super) current: Revision,
 }
 
 impl Watchers {
-    /// A hub without streams, on a store.
+    /// Creates a hub without streams, which starts at the store's current revision.
     pub fn new(reader: Reader) -> Arc<Watchers> {
         Watchers::with_memory(reader, BatchMemory::default())
     }
@@ -78,11 +78,11 @@ impl Watchers {
         })
     }
 
-    /// Called by the applier after each entry, in order, once the reader shows it.
+    /// Notifies the watchers of an entry's changes. The applier calls it after each entry, in
+    /// order, once readers can see `revision`.
     ///
-    /// - A revision that did not follow the last one (the store was replaced by
-    ///   a snapshot) sends all watchers to history.
-    /// - One whose events were not kept sends those of its keys there.
+    /// - After a gap in the revisions (a snapshot replaced the store), all watchers read history.
+    /// - If a revision's events were not kept, the watchers of its keys read history.
     pub fn publish(&self, changes: Vec<Changes>, revision: Revision) {
         let mut woken = Vec::new();
         let mut inner = self.inner.lock();
@@ -113,13 +113,14 @@ impl Watchers {
         }
     }
 
-    /// Watchers alive, and streams.
+    /// Returns the number of live watchers, and the number of streams.
     pub fn counts(&self) -> (u64, u64) {
         let streams = self.inner.lock().streams.len() as u64;
         (self.alive.load(Ordering::Relaxed), streams)
     }
 
-    /// Watchers that read history, and notes that wait for a stream to tell them.
+    /// Returns the number of watchers that are catching up from history, and the number of notes
+    /// that wait in mailboxes.
     pub fn lag(&self) -> (u64, u64) {
         let registered = self.inner.lock().index.registered();
         let mut waiting = 0;
@@ -127,27 +128,27 @@ impl Watchers {
         (self.alive.load(Ordering::Relaxed).saturating_sub(registered), waiting)
     }
 
-    /// Events that watchers were told.
+    /// Returns the total number of events sent to watchers.
     pub fn told(&self) -> u64 {
         self.told.load(Ordering::Relaxed)
     }
 
-    /// Counts events that a watcher is told.
+    /// Adds to the total number of events sent to watchers.
     pub(super) fn count_told(&self, events: usize) {
         self.told.fetch_add(events as u64, Ordering::Relaxed);
     }
 
-    /// Has streams check the rights of their clients again. Called by the applier
-    /// before it publishes anything later.
+    /// Makes the affected streams check their clients' permissions again. The applier calls it
+    /// before it publishes any later revision.
     pub fn recheck(&self, reduced: &[Reduced]) {
-        // Almost every entry: no stream needs to be visited.
+        // Almost no entry reduces permissions, so usually no stream is visited.
         if reduced.is_empty() {
             return;
         }
         self.each_stream(|mailbox| mailbox.recheck(reduced));
     }
 
-    /// Visits the mailboxes of all streams, a few under one hold of the lock.
+    /// Visits the mailboxes of all streams, and releases the lock after each `STREAMS_AT_ONCE`.
     fn each_stream(&self, mut visit: impl FnMut(&Mailbox)) {
         let mut next = Some(0);
         while let Some(from) = next {
@@ -161,7 +162,7 @@ impl Watchers {
         }
     }
 
-    /// The member stops: all streams end.
+    /// Ends all streams, because the member is stopping.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         for mailbox in self.inner.lock().streams.values() {
@@ -169,43 +170,43 @@ impl Watchers {
         }
     }
 
-    /// Whether the member stops.
+    /// Whether the hub was closed, because the member is stopping.
     pub(super) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// The store.
+    /// Returns read access to the store.
     pub(super) fn reader(&self) -> &Reader {
         &self.reader
     }
 
-    /// The memory that large batches of all streams share.
+    /// Returns the memory budget for events, which all streams share.
     pub(super) fn batch_memory(&self) -> &BatchMemory {
         &self.batch_memory
     }
 
-    /// The turns in which all streams read history.
+    /// Returns the fair lanes that limit concurrent history reads across all streams.
     pub(super) fn readers(&self) -> &Readers {
         &self.readers
     }
 
-    /// Everything at or below lies in the mailboxes by now.
+    /// Returns the highest revision whose notes are all in the mailboxes.
     pub(super) fn published(&self) -> Revision {
         Revision(self.published.load(Ordering::Acquire))
     }
 
-    /// A number that no other watcher or stream has.
+    /// Returns a unique number for a new watcher or stream.
     pub(super) fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Counts watchers that came to life or ended.
+    /// Updates the number of live watchers: `born` were created, and `ended` have ended.
     pub(super) fn count(&self, born: u64, ended: u64) {
         self.alive.fetch_add(born, Ordering::Relaxed);
         self.alive.fetch_sub(ended, Ordering::Relaxed);
     }
 
-    /// Registers a watcher: it gets everything that is published from now on.
+    /// Registers a watcher, which is then notified of all revisions that are published later.
     pub(super) fn register(&self, range: &KeyRange, registration: Registration) -> Entry {
         let mut inner = self.inner.lock();
         inner.index.insert(range, registration);
@@ -213,26 +214,26 @@ impl Watchers {
         Entry { published, current: Revision(self.reader.revision()) }
     }
 
-    /// Removes a watcher.
+    /// Removes the watcher `number` from the index.
     pub(super) fn unregister(&self, range: &KeyRange, number: u64) {
         let dropped = self.inner.lock().unregister(range, number);
         // Freed after the lock is released.
         drop(dropped);
     }
 
-    /// Adds the mailbox of a new stream; the number of the stream.
+    /// Registers the mailbox of a new stream, and returns the stream's number.
     pub(super) fn begin(&self, mailbox: Arc<Mailbox>) -> u64 {
         let number = self.next_number();
         self.inner.lock().streams.insert(number, mailbox);
         number
     }
 
-    /// Forgets a stream, whose watchers may leave later.
+    /// Removes the mailbox of a stream. Its watchers may be unregistered later.
     pub(super) fn end(&self, stream: u64) {
         self.inner.lock().streams.remove(&stream);
     }
 
-    /// Removes many watchers.
+    /// Removes many watchers from the index, and yields the lock to other threads in between.
     pub(super) fn unregister_all<'a>(&self, registered: impl Iterator<Item = (&'a KeyRange, u64)>) {
         let mut inner = self.inner.lock();
         let mut rings = Vec::new();
@@ -246,7 +247,8 @@ impl Watchers {
         drop(rings);
     }
 
-    /// Has a stream woken by the next publication; false if this one was made.
+    /// Makes the next published revision wake a stream. Returns false, and does nothing, if
+    /// `revision` is already published.
     pub(super) fn awaits(&self, revision: Revision, mailbox: &Arc<Mailbox>) -> bool {
         let mut inner = self.inner.lock();
         if self.published() >= revision {
@@ -267,14 +269,14 @@ impl Inner {
         }
     }
 
-    /// Removes a watcher, and the ring buffer with the last one.
+    /// Removes a watcher. After the last one, returns the ring buffer to be freed outside the lock.
     fn unregister(&mut self, range: &KeyRange, number: u64) -> Option<Ring> {
         self.index.remove(range, number);
         self.index.is_empty().then(|| std::mem::take(&mut self.ring))
     }
 }
 
-/// Whether changes are all that lies between two revisions.
+/// Whether `changes` are exactly the consecutive revisions after `before`, up to `revision`.
 fn follows(changes: &[Changes], before: i64, revision: Revision) -> bool {
     let mut last = before;
     let mut is_next = |changes: &Changes| {

@@ -1,9 +1,9 @@
 //! [`Index`]: finds the watchers of a key.
 //!
-//! Single keys are found in hash maps, ranges in a balanced tree (`ranges.rs`).
-//! Watchers of the same key or range share one entry. All of this happens under the
-//! hub's lock, which the applier needs: no step may take longer the more watchers
-//! there are, except for the notes to those that an event concerns.
+//! Single keys are found in hash maps, ranges in a balanced tree (`ranges.rs`). Watchers of the
+//! same key or range share one entry. Every operation runs under the hub's lock, which the applier
+//! needs. So none may slow down with the number of watchers, except notifying those that an event
+//! concerns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,21 +17,21 @@ use super::ranges::Ranges;
 use crate::store::KeyRange;
 use kat_proto::ids::Revision;
 
-/// Hash maps among which single keys are shared out. A map that grows moves all its
-/// entries at once; with one map, that would hold up the applier.
+/// The number of hash maps over which watched keys are sharded. A growing map rehashes all its
+/// entries at once; with a single map, that would delay the applier.
 const KEY_MAPS: usize = 256;
 
 /// Which kinds of events a watcher wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Kinds {
-    /// Keys that are set.
+    /// Whether put events are included.
     pub(super) puts: bool,
-    /// Keys that are deleted.
+    /// Whether delete events are included.
     pub(super) deletes: bool,
 }
 
 impl Kinds {
-    /// Whether an event of this kind is among them.
+    /// Whether this set includes delete events (if `deleted`) or put events (if not).
     pub(super) fn holds(self, deleted: bool) -> bool {
         if deleted { self.deletes } else { self.puts }
     }
@@ -52,15 +52,15 @@ impl Kinds {
 /// A watcher in the index.
 #[derive(Clone, Debug)]
 pub(super) struct Registration {
-    /// The watcher's number in the hub.
+    /// The watcher's unique number in the hub.
     pub(super) number: u64,
-    /// What it wants to hear of.
+    /// The kinds of events that the watcher wants.
     pub(super) wants: Kinds,
-    /// Where its stream looks for notes.
+    /// The mailbox of the watcher's stream.
     pub(super) mailbox: Arc<Mailbox>,
 }
 
-/// All synced watchers, by what they watch.
+/// All synced watchers, indexed by their watched key or range.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     keys: Keys,
@@ -111,8 +111,8 @@ impl Index {
         }
     }
 
-    /// Leaves one note for each watcher that changes concern; whether there was
-    /// any. Adds the mailboxes whose streams are to be woken.
+    /// Posts one note for each watcher that `changes` concern, and returns whether there was any
+    /// such watcher. Adds the mailboxes of the streams that must be woken to `woken`.
     pub(super) fn post(
         &mut self,
         changes: &Arc<Published>,
@@ -132,7 +132,8 @@ impl Index {
         wanted
     }
 
-    /// Sends the watchers of any key from a first to a last one to history, or else all.
+    /// Makes watchers read history from the revision `from`: those that watch any key in the
+    /// inclusive span `keys`, or all watchers if it is `None`.
     pub(super) fn lose(
         &self,
         from: Revision,
@@ -153,7 +154,7 @@ impl Index {
     }
 }
 
-/// Single keys and their watchers.
+/// The watchers of single keys, in sharded hash maps.
 #[derive(Debug)]
 struct Keys {
     maps: Vec<AHashMap<Bytes, Registrations>>,
@@ -163,15 +164,14 @@ struct Keys {
 impl Default for Keys {
     fn default() -> Keys {
         let hasher = RandomState::new();
-        // One hasher for all: where a key belongs is told by bits that its map
-        // does not look at.
+        // All maps share one hasher. The shard is chosen by hash bits that the maps do not use.
         let maps = (0..KEY_MAPS).map(|_| AHashMap::with_hasher(hasher.clone()));
         Keys { maps: maps.collect(), hasher }
     }
 }
 
 impl Keys {
-    /// The map that a key belongs to.
+    /// Returns the shard that a key belongs to.
     fn map(&mut self, key: &[u8]) -> &mut AHashMap<Bytes, Registrations> {
         let place = usize::from(self.hasher.hash_one(key).to_le_bytes()[4]);
         &mut self.maps[place]
@@ -180,12 +180,12 @@ impl Keys {
 
 /// The watchers of one key or range, by number.
 ///
-/// - Most have one watcher, for which a map of its own would be wasteful.
+/// - Most keys have one watcher, which is stored inline because a map would be wasteful.
 #[derive(Debug, Default)]
 struct Registrations {
     first: Option<Registration>,
     others: BTreeMap<u64, Registration>,
-    /// The last revision of which they heard, and through which kinds of events.
+    /// The last revision that was posted to these watchers, and the kinds of its events so far.
     told: (Revision, Kinds),
 }
 
@@ -308,7 +308,7 @@ mod tests {
     }
 
     proptest! {
-        /// Ranges come and go; each key finds exactly those that hold it.
+        /// As ranges are added and removed, each key finds exactly the ranges that contain it.
         #[test]
         fn every_key_finds_all_who_watch_it(
             steps in prop::collection::vec((any::<bool>(), 0..30_u8, 0..32_u8), 1..120),

@@ -1,7 +1,7 @@
-//! [`Leaving`]: the watchers of a stream that has ended.
+//! [`Leaving`]: unregisters the watchers of a stream that has ended.
 //!
-//! A client may leave 100,000 watchers behind when it disconnects. To remove and free
-//! them takes longer than a put, so it happens on a thread where no other call waits.
+//! A client may leave 100,000 watchers behind when it disconnects. Removing and freeing them takes
+//! longer than a put, so it happens on a blocking thread, where it delays no other call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,27 +11,27 @@ use tokio::runtime::Handle;
 use super::hub::Watchers;
 use super::watcher::{State, Watcher};
 
-/// So many watchers leave at once: a tenth of a millisecond of work.
+/// The most watchers that are removed on the stream's own thread: a tenth of a millisecond of work.
 const AT_ONCE_MAX: usize = 256;
 
-/// Watchers that leave the hub when this is dropped.
+/// The watchers of an ended stream. Dropping this value unregisters them from the hub.
 pub(super) struct Leaving {
     hub: Arc<Watchers>,
     watchers: BTreeMap<u64, Box<Watcher>>,
 }
 
 impl Leaving {
-    /// All watchers of a stream.
+    /// Takes ownership of all watchers of an ended stream.
     pub(super) fn new(hub: Arc<Watchers>, watchers: BTreeMap<u64, Box<Watcher>>) -> Leaving {
         Leaving { hub, watchers }
     }
 
-    /// Has them leave, at once if they are few, and frees the rest with them.
+    /// Unregisters the watchers and drops `rest`: at once if few, or else on a blocking thread.
     pub(super) fn unregister(self, rest: impl Send + 'static) {
         if self.watchers.len() > AT_ONCE_MAX
             && let Ok(runtime) = Handle::try_current()
         {
-            // A runtime that shuts down drops the task, which does the same.
+            // A runtime that shuts down drops the task, which also unregisters the watchers.
             runtime.spawn_blocking(move || drop((self, rest)));
         }
     }

@@ -1,4 +1,4 @@
-//! [`Mailbox`]: the notes that the hub leaves for one stream.
+//! [`Mailbox`]: the queue of notes by which the hub notifies one stream of new revisions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,40 +19,40 @@ use kat_proto::ids::Revision;
 const NOTES_MAX: usize = 8192;
 /// The notes of all streams together, 32 MiB of them. Many streams get less room each.
 const ALL_NOTES_MAX: usize = 1 << 20;
-/// The capacity that an empty mailbox keeps for the next notes.
+/// The capacity, in notes, that an emptied mailbox keeps. It is also a stream's minimum limit.
 const NOTES_KEPT: usize = 256;
 
-/// Returns how many notes may wait for each of so many streams.
+/// Returns how many notes may wait in each mailbox when there are `streams` streams.
 pub(super) fn room(streams: usize) -> usize {
     (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_KEPT, NOTES_MAX)
 }
 
-/// A revision at which something happened that a watcher may want.
+/// A notification to one watcher that a revision may have events for it.
 #[derive(Clone, Debug)]
 pub(super) struct Note {
-    /// The watcher's number in the hub.
+    /// The watcher's unique number in the hub.
     pub(super) number: u64,
-    /// The revision.
+    /// The revision that changed the watched keys.
     pub(super) revision: Revision,
-    /// The changes, while the ring buffer holds them. A note that never held
-    /// anything says that all from this revision on is to be found in history.
+    /// The revision's changes, while the ring buffer holds them. If they are gone or were never
+    /// set, the watcher must read history from this revision on.
     pub(super) changes: Weak<Published>,
 }
 
-/// Filled by the hub, emptied by the stream.
+/// The queue of notes for one watch stream. The hub fills it, and the stream empties it.
 ///
-/// - Notes lie in the order of their revisions.
-/// - After a lost note no other follows for that watcher until the stream has
-///   emptied the mailbox.
+/// - Notes are in revision order.
+/// - After a note that sends a watcher to history, that watcher gets no further note until the
+///   stream has emptied the mailbox.
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     notes: Mutex<Notes>,
     wake_up: Notify,
-    /// Whether the hub wakes the stream at the next publication.
+    /// Whether the next published revision wakes the stream, whatever keys it changes.
     awaits: AtomicBool,
-    /// Whether its holder's rights may have been reduced.
+    /// Whether the permissions of the stream's client may have been reduced.
     must_recheck: AtomicBool,
-    /// The user who holds the stream, once that is known.
+    /// The user who owns the stream, once that is known.
     user: OnceLock<String>,
 }
 
@@ -60,12 +60,13 @@ pub(super) struct Mailbox {
 struct Notes {
     queue: VecDeque<Note>,
     lost: BTreeSet<u64>,
-    /// The last revision that found room.
+    /// The last revision that was accepted. Its further notes are accepted even above the limit.
     taken: Revision,
 }
 
 impl Mailbox {
-    /// Leaves a note; whether the stream is to be woken.
+    /// Posts a note for the watcher `number`, or sends that watcher to history if `room` notes
+    /// already wait. Returns whether the stream must be woken.
     pub(super) fn post(&self, number: u64, changes: &Arc<Published>, room: usize) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
@@ -80,12 +81,12 @@ impl Mailbox {
         notes.queue.len() == 1
     }
 
-    /// Sends a watcher to history; whether the stream is to be woken.
+    /// Makes a watcher read history from revision `from`. Returns whether to wake the stream.
     pub(super) fn lose(&self, number: u64, from: Revision) -> bool {
         self.notes.lock().lose(number, from)
     }
 
-    /// Takes all notes into an empty queue, and leaves that one in their place.
+    /// Moves all notes into `queue`, which must be empty, by swapping the buffers.
     pub(super) fn empty_into(&self, queue: &mut VecDeque<Note>) {
         queue.shrink_to(NOTES_KEPT);
         let mut notes = self.notes.lock();
@@ -93,25 +94,24 @@ impl Mailbox {
         notes.lost.clear();
     }
 
-    /// How many notes wait.
+    /// Returns the number of waiting notes.
     pub(super) fn waiting(&self) -> u64 {
         self.notes.lock().queue.len() as u64
     }
 
-    /// Notes whether the stream is to be woken by the next publication; whether it
-    /// was before.
+    /// Sets whether the next published revision wakes the stream, and returns the previous setting.
     pub(super) fn set_awaits(&self, awaits: bool) -> bool {
         self.awaits.swap(awaits, Ordering::Relaxed)
     }
 
-    /// Notes which user holds the stream, which never changes.
+    /// Records the user who owns the stream, which never changes.
     pub(super) fn set_user(&self, user: &str) {
         if !user.is_empty() {
             self.user.get_or_init(|| user.to_owned());
         }
     }
 
-    /// Has the stream check its holder's rights, if they may be those reduced.
+    /// Makes the stream check its client's permissions again, if `reduced` may concern its user.
     pub(super) fn recheck(&self, reduced: &[Reduced]) {
         let concerns = |reduced: &Reduced| match (reduced, self.user.get()) {
             (Reduced::Of(name), Some(user)) => name == user,
@@ -123,7 +123,7 @@ impl Mailbox {
         }
     }
 
-    /// Whether there was a reason to check since the last time.
+    /// Returns whether a permission check was requested, and clears the request.
     pub(super) fn take_recheck(&self) -> bool {
         self.must_recheck.load(Ordering::Relaxed)
             && self.must_recheck.swap(false, Ordering::Acquire)
@@ -134,7 +134,7 @@ impl Mailbox {
         self.wake_up.notify_one();
     }
 
-    /// Returns once the stream was woken, at once if it was since the last time.
+    /// Waits until the stream is woken. Returns at once if it was woken since the last call.
     pub(super) async fn woken(&self) {
         self.wake_up.notified().await;
     }

@@ -1,10 +1,9 @@
 //! Watchers: delivers the events of keys to the clients that watch them.
 //!
-//! The hub ([`Watchers`]) gets every revision from the applier and knows the
-//! watchers of each key and range. It keeps the changes that any watcher wants in
-//! one ring buffer, and leaves a note (watcher, revision) in the mailbox of each
-//! stream concerned. A [`WatchStream`] takes its notes on its own task and makes
-//! responses of them.
+//! The hub ([`Watchers`]) gets every revision from the applier, and knows the watchers of each key
+//! and range. It keeps the changes that any watcher wants in one ring buffer, and posts a note
+//! (watcher, revision) to the mailbox of each affected stream. A [`WatchStream`] takes its notes on
+//! its own task, and builds responses from them.
 //!
 //! ```text
 //!  applier ── publish ──▶ Index: who wants this key? ── note ──▶ Mailbox ─┐
@@ -14,19 +13,18 @@
 //!                               Reader::history ◀── what is not there ────┘
 //! ```
 //!
-//! - A note whose changes fell out of the ring buffer, or that found its mailbox
-//!   full, sends one watcher back to history; no other watcher is affected.
-//! - A watcher is *synced* when it is in the index and everything before was
-//!   delivered, *behind* when it reads history. It enters the index first and
-//!   closes the gap then, so nothing is missed; revisions that it already had
-//!   are skipped by its own position, so nothing comes twice.
-//! - One task sends all responses of a stream, in order: a progress response
-//!   comes after all events up to its revision.
-//! - When rights are reduced, the streams concerned check all their watchers before
-//!   they send anything that happened later, and cancel those that may not go on.
+//! - If a note's changes were evicted from the ring buffer, or its mailbox was full, that one
+//!   watcher reads the store's history; no other watcher is affected.
+//! - A watcher is *synced* when it is in the index and all earlier events were delivered, and
+//!   *behind* when it reads history. It enters the index first and then closes the gap, so no event
+//!   is missed. It skips the revisions that it already has, so no event is sent twice.
+//! - One task sends all responses of a stream, in order: a progress response comes after all events
+//!   up to its revision.
+//! - When permissions are reduced, the affected streams check all their watchers before they send
+//!   any later event, and cancel the watchers that have lost access.
 //! - The hub's lock is never held during a read of history or a wait.
-//! - History is read on other threads than those of the connections (`reading.rs`), a few
-//!   slices at a time.
+//! - History is read on other threads than those of the connections (`reading.rs`), a few slices at
+//!   a time.
 //! - Watchers of one event share its bytes. Events that get no memory (`batch.rs`) stay in the
 //!   store until they are sent (`outgoing.rs`).
 

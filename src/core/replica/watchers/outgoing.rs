@@ -6,21 +6,21 @@ use prost::Message as _;
 use crate::store::{EventRows, Rejection};
 use kat_proto::etcdserverpb::WatchResponse;
 
-/// A response.
+/// A watch response, whose events are either in memory or read from the store while it is sent.
 pub struct Outgoing {
-    /// The message, with its events unless there are `rows`.
+    /// The response message. It holds the events unless `rows` is set.
     pub response: WatchResponse,
-    /// Events that are read while they are sent. Their bytes follow those of the message.
+    /// Events that are read from the store while they are sent, after the bytes of `response`.
     pub rows: Option<EventRows>,
 }
 
 impl Outgoing {
-    /// The number of its events.
+    /// Returns the number of events in the response.
     pub fn events(&self) -> usize {
         self.rows.as_ref().map_or(self.response.events.len(), EventRows::events)
     }
 
-    /// Reads all events into memory.
+    /// Returns the complete response, after reading any events in `rows` from the store.
     pub(super) fn into_whole(mut self) -> Result<WatchResponse, Rejection> {
         if let Some(mut rows) = self.rows {
             let mut events = Vec::with_capacity(rows.bytes());

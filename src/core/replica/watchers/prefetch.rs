@@ -1,4 +1,4 @@
-//! [`Prefetch`]: while the store is cold, previous values are read ahead on another thread.
+//! [`Prefetch`]: reads `prev_kv` values ahead on another thread while the store's cache is cold.
 //!
 //! The thread of a stream also serves other calls, and would wait for the disk at each event. The
 //! rows only enter the engine's cache, so the stream holds no memory, and its watchers stay synced.
@@ -12,19 +12,20 @@ use super::stream::WatchStream;
 use crate::replica::fair::{Flow, Meter};
 use crate::tasks::{boxed, spawn_blocking};
 
-/// The notes, and the most rows, that are read ahead at a time.
+/// The maximum number of notes that one prefetch covers. `ROWS_MAX` limits its rows per note.
 const NOTES_MAX: usize = 256;
 const ROWS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct Prefetch {
-    /// How many of the next notes it covers.
+    /// How many of the next notes the current prefetch covers.
     notes: usize,
     is_running: Arc<AtomicBool>,
 }
 
 impl WatchStream {
-    /// Tells whether the first note is to be delivered now. If not, the mailbox wakes the stream.
+    /// Starts a prefetch if one is needed, and returns whether the first note can be delivered now.
+    /// If not, the mailbox wakes the stream when the prefetch is done.
     pub(super) fn take_prefetched(&mut self) -> bool {
         if self.prefetch.notes == 0 && self.hub.reader().is_cold() {
             self.begin_prefetch();

@@ -1,9 +1,9 @@
-//! [`Progress`]: progress responses, which tell quiet watchers a revision up to
-//! which they have everything.
+//! [`Progress`]: progress notifications, which give idle watchers a revision up to which they have
+//! all events.
 //!
-//! A request, from a client or from the timer, notes the store's current revision, and is
-//! answered once everything up to that revision was delivered. So a progress response
-//! never overtakes an event, and never waits for a later one.
+//! A request, from a client or from the timer, records the store's current revision. It is answered
+//! once all events up to that revision were delivered. So a progress notification never overtakes
+//! an event, and never waits for a later event.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,18 +15,18 @@ use super::watcher::{NO_ID, Watcher, response};
 use kat_proto::etcdserverpb::WatchResponse;
 use kat_proto::ids::Revision;
 
-/// No round comes sooner than this after the last.
+/// The minimum interval between periodic progress notifications.
 const EVERY_MIN: Duration = Duration::from_millis(100);
 
 type Watchers = BTreeMap<u64, Box<Watcher>>;
 
-/// The progress requests of a stream.
+/// The pending progress requests of a watch stream.
 ///
-/// - What is told on one stream never goes back.
+/// - The revisions that one stream reports as progress never decrease.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     requests: VecDeque<Request>,
-    /// The highest that was told.
+    /// The highest revision that was reported as progress.
     told: Revision,
     ticker: Option<Interval>,
 }
@@ -34,13 +34,13 @@ pub(super) struct Progress {
 #[derive(Clone, Copy, Debug)]
 struct Request {
     at: Revision,
-    /// One watcher, or all of the stream.
+    /// The number of one watcher; `None` for all watchers of the stream.
     whom: Option<u64>,
 }
 
 impl Progress {
-    /// Requests progress for one watcher, or for all together. If one of them is
-    /// behind, the request is dropped, as in etcd.
+    /// Queues a progress request at the revision `at`, for one watcher or the whole stream. As in
+    /// etcd, the request is dropped if one of those watchers is not synced.
     pub(super) fn request(&mut self, at: Revision, whom: Option<u64>, watchers: &Watchers) {
         let request = Request { at, whom };
         if request.holds(watchers) {
@@ -48,8 +48,8 @@ impl Progress {
         }
     }
 
-    /// Requests progress for the watchers that asked for it and got no event
-    /// since the last round.
+    /// Queues a periodic progress request for each watcher that has `progress_notify` set and got
+    /// no event since the last tick.
     pub(super) fn on_tick(&mut self, at: Revision, watchers: &mut Watchers) {
         for (number, watcher) in watchers {
             if watcher.notify {
@@ -61,8 +61,9 @@ impl Progress {
         }
     }
 
-    /// Answers the first request, if everything up to its revision was delivered.
-    /// A request that no longer holds gets no answer.
+    /// Handles the first request, if its revision is at most `delivered`; otherwise returns `None`.
+    /// The inner `None` means no response: a watcher is no longer synced, or the request was
+    /// deferred.
     pub(super) fn answer(
         &mut self,
         delivered: Revision,
@@ -85,31 +86,31 @@ impl Progress {
         Some(Some(response(id.unwrap_or(NO_ID), at)))
     }
 
-    /// The revision of the first request.
+    /// Returns the revision that the first pending request waits for.
     pub(super) fn waits_for(&self) -> Option<Revision> {
         self.requests.front().map(|request| request.at)
     }
 
-    /// Begins the rounds, up to a tenth longer than asked, so that not all
-    /// streams speak at once.
+    /// Starts the timer of periodic notifications. Its period is up to a tenth longer than `every`,
+    /// so that not all streams send at once.
     pub(super) fn tick_every(&mut self, every: Duration) {
         self.ticker.get_or_insert_with(|| {
             let chance = u8::try_from(ahash::RandomState::new().hash_one(0) % 100).unwrap_or(0);
             let period = every.mul_f64(1.0 + f64::from(chance) / 1000.0).max(EVERY_MIN);
             let mut ticker = tokio::time::interval(period);
             ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            // An interval begins with a tick, and progress with a wait.
+            // A tokio interval ticks at once, but the first notification must wait one period.
             ticker.reset();
             ticker
         });
     }
 
-    /// Whether a round has come.
+    /// Whether the timer of periodic notifications has fired. This consumes the tick.
     pub(super) fn is_due(&mut self) -> bool {
         self.due().now_or_never().is_some()
     }
 
-    /// Returns when a round has come.
+    /// Waits for the timer of periodic notifications; forever if it was not started.
     pub(super) async fn due(&mut self) {
         match &mut self.ticker {
             Some(ticker) => drop(ticker.tick().await),
@@ -119,7 +120,7 @@ impl Progress {
 }
 
 impl Request {
-    /// Whether all its watchers, one at least, are synced at its revision.
+    /// Whether the request concerns at least one watcher, and all are synced at its revision.
     fn holds(self, watchers: &Watchers) -> bool {
         self.concerned(watchers).next().is_some()
             && self.concerned(watchers).all(|watcher| watcher.is_synced_at(self.at))

@@ -11,29 +11,30 @@ use parking_lot::Mutex;
 use super::batch::{BatchMemory, Share};
 use crate::store::{Changes, Event, KeyRange, Previous};
 
-/// Up to so many events are looked at one by one.
+/// The number of events up to which a revision is searched linearly, without sorting.
 const FEW: usize = 16;
 
-/// The changes of one revision.
+/// The changes of one published revision, shared by its watchers and searchable by key.
 #[derive(Debug)]
 pub(super) struct Published {
     changes: Changes,
-    /// The memory of the events.
+    /// The estimated memory of the events, in bytes.
     pub(super) bytes: usize,
-    /// Covers them while responses refer to their keys and values, however many watchers there are.
+    /// The single memory reservation for the events, held while responses refer to their bytes.
     share: Mutex<Weak<Share>>,
-    /// The places of the events, sorted by their keys; the first search sorts them.
+    /// The positions of the events, sorted by key. The first search builds this index.
     by_key: OnceLock<Vec<usize>>,
 }
 
 impl Published {
-    /// Changes that were not searched yet.
+    /// Wraps the changes of a revision, and estimates their memory.
     pub(super) fn new(changes: Changes) -> Published {
         let bytes = changes.events.iter().map(event_bytes).sum();
         Published { changes, bytes, share: Mutex::default(), by_key: OnceLock::new() }
     }
 
-    /// Returns the share of all its watchers; `None` if the memory is used up.
+    /// Returns the memory reservation that all watchers of this revision share; `None` if the
+    /// budget is used up.
     pub(super) fn share(&self, memory: &BatchMemory) -> Option<Arc<Share>> {
         let mut known = self.share.lock();
         known.upgrade().or_else(|| {
@@ -44,7 +45,7 @@ impl Published {
         })
     }
 
-    /// The events of a range, in the order in which they happened.
+    /// Returns the events whose keys are in `range`, in their original order.
     pub(super) fn within(&self, range: &KeyRange) -> Vec<&Event> {
         let events = &self.changes.events;
         if events.len() <= FEW {
@@ -64,13 +65,13 @@ impl Published {
     }
 }
 
-/// Returns the memory of an event.
+/// Estimates the memory of a store event, in bytes.
 pub(super) fn event_bytes(event: &Event) -> usize {
     let previous = match &event.previous {
         Previous::Known(bytes) => bytes.len(),
         Previous::None | Previous::Unknown => 0,
     };
-    // Twice the struct: allocations and counters around it.
+    // Twice the struct's size accounts for its allocations and reference counts.
     2 * size_of::<Event>() + event.kv.key.len() + event.kv.value.len() + previous
 }
 

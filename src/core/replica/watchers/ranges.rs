@@ -1,12 +1,11 @@
-//! [`Ranges`]: the ranges that are watched, and which of them hold a key.
+//! [`Ranges`]: an interval tree of the watched ranges, which finds those that contain a key.
 //!
-//! A balanced search tree, ordered by the first keys. Each node knows the furthest
-//! end in its subtree, so a search skips subtrees that end before the key.
-//! Inserting, removing and finding a range take logarithmic time, because all of
-//! them happen under the lock that the applier needs.
+//! The tree is ordered by the start keys. Each node stores the greatest end in its subtree, so a
+//! search skips subtrees that end before the key. Inserting, removing and finding a range take
+//! logarithmic time, which matters because they run under the lock that the applier needs.
 //!
-//! The tree is a treap: each node draws a rank, and no node ranks below its
-//! children. Clients choose the ranges but not the ranks, so they cannot unbalance it.
+//! The tree is a treap: each node has a random rank, and no node ranks below its children. Clients
+//! choose the ranges but not the ranks, so they cannot unbalance the tree.
 
 use std::cmp::Ordering;
 
@@ -15,7 +14,7 @@ use bytes::Bytes;
 
 use crate::store::KeyRange;
 
-/// A map from ranges to values.
+/// An interval tree that maps key ranges to values.
 #[derive(Debug)]
 pub(super) struct Ranges<V> {
     root: Tree<V>,
@@ -25,13 +24,13 @@ pub(super) struct Ranges<V> {
 
 type Tree<V> = Option<Box<Node<V>>>;
 
-/// A range, and the subtrees before and behind it.
+/// A treap node: one range with its value, and the subtrees of smaller and greater ranges.
 #[derive(Debug)]
 struct Node<V> {
     range: KeyRange,
     value: V,
     rank: u64,
-    /// The furthest end in this subtree; `None` is the end of all keys.
+    /// The greatest range end in this subtree; `None` is the end of the keyspace.
     furthest: Option<Bytes>,
     left: Tree<V>,
     right: Tree<V>,
@@ -44,7 +43,7 @@ impl<V> Default for Ranges<V> {
 }
 
 impl<V: Default> Ranges<V> {
-    /// The value of a range, which is inserted if it is new.
+    /// Returns the value of a range, after inserting the default value if the range is new.
     pub(super) fn at(&mut self, range: &KeyRange) -> &mut V {
         if find(&mut self.root, range).is_none() {
             self.inserted += 1;
@@ -63,29 +62,29 @@ impl<V: Default> Ranges<V> {
 }
 
 impl<V> Ranges<V> {
-    /// The value of a range that is there.
+    /// Returns the value of a range; `None` if the range is not in the tree.
     pub(super) fn get_mut(&mut self, range: &KeyRange) -> Option<&mut V> {
         find(&mut self.root, range)
     }
 
-    /// Removes a range.
+    /// Removes a range, and returns its value.
     pub(super) fn remove(&mut self, range: &KeyRange) -> Option<V> {
         remove(&mut self.root, range)
     }
 
-    /// Visits the values of the ranges that hold a key.
+    /// Visits the values of the ranges that contain `key`.
     pub(super) fn around(&mut self, key: &[u8], visit: &mut impl FnMut(&mut V)) {
         around(&mut self.root, key, visit);
     }
 
-    /// Visits all values.
+    /// Visits all ranges with their values, in order.
     pub(super) fn each(&self, visit: &mut impl FnMut(&KeyRange, &V)) {
         each(&self.root, visit);
     }
 }
 
 impl<V> Node<V> {
-    /// Finds the furthest end again after a change below.
+    /// Recomputes the greatest range end of this subtree after a change to its children.
     fn measure(&mut self) {
         let mut furthest = &self.range.to;
         for child in [&self.left, &self.right].into_iter().flatten() {
@@ -116,7 +115,7 @@ fn find<'a, V>(mut tree: &'a mut Tree<V>, range: &KeyRange) -> Option<&'a mut V>
     None
 }
 
-/// Inserts a node whose range is not there yet.
+/// Inserts a node whose range is not in the tree yet.
 fn insert<V>(tree: &mut Tree<V>, mut new: Box<Node<V>>) {
     match tree {
         Some(node) if new.rank <= node.rank => {
@@ -132,7 +131,7 @@ fn insert<V>(tree: &mut Tree<V>, mut new: Box<Node<V>>) {
     }
 }
 
-/// Cuts a tree in two: ranges before one that is not there, and ranges behind it.
+/// Splits a tree into the ranges before `at` and those after it. `at` must not be in the tree.
 fn split<V>(tree: Tree<V>, at: &KeyRange) -> (Tree<V>, Tree<V>) {
     let Some(mut node) = tree else { return (None, None) };
     if node.range < *at {
@@ -163,7 +162,7 @@ fn remove<V>(tree: &mut Tree<V>, range: &KeyRange) -> Option<V> {
     removed
 }
 
-/// Makes one tree of two, all ranges of the first before those of the second.
+/// Merges two trees. All ranges of `left` must sort before those of `right`.
 fn join<V>(left: Tree<V>, right: Tree<V>) -> Tree<V> {
     match (left, right) {
         (Some(mut left), Some(right)) if left.rank >= right.rank => {

@@ -1,13 +1,12 @@
 //! [`Reading`]: a slice of history that is read for a stream on another thread.
 //!
-//! To read a slice takes milliseconds, and longer from a slow disk, while the thread of the
-//! stream's connection has other calls to serve. When many clients connect again at once,
-//! all their watchers read history: their connections take turns, and few slices are read at a
-//! time.
+//! Reading a slice takes milliseconds, or longer from a slow disk, and the thread of the stream's
+//! connection has other calls to serve. When many clients reconnect at once, all their watchers
+//! read history: their connections take turns, and few slices are read at a time.
 //!
-//! - A stream is not asked for responses while its client does not read. So that such
-//!   streams do not fill the memory, or keep others from reading, a slice that its stream
-//!   does not take at once is dropped. The stream reads it again when it is asked.
+//! - A stream is not polled while its client does not read. Such streams must not fill the memory
+//!   or block other readers, so a slice that its stream does not take promptly is dropped. The
+//!   stream reads the slice again when it is polled.
 
 use std::sync::Arc;
 
@@ -25,30 +24,31 @@ use crate::tasks::{boxed, spawn_blocking};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::Event;
 
-/// The bytes of a slice.
+/// The target size of one slice of history, in bytes.
 const SLICE_BYTES: usize = 512 << 10;
-/// Slices that are read at a time; other streams wait.
+/// How many history slices are read concurrently. Further streams wait.
 const READERS: u32 = 2;
-/// So often all other tasks of the thread run before a slice is dropped. A stream that is
-/// asked for responses takes it the first time, unless the thread has hundreds of tasks.
+/// How many times the reading task yields before it drops a slice that its stream has not taken. A
+/// stream that is being polled takes it at the first yield, unless the thread has hundreds of
+/// tasks.
 const ROUNDS: usize = 8;
 
-/// What a watcher wants of a part of history.
+/// The events for one watcher in a run of consecutive revisions, read from the store's history.
 pub(super) struct Slice {
-    /// The events of each revision that changed its range; there may be none that it wants.
+    /// The events of each revision that changed the watched range; empty if all were filtered out.
     pub(super) revisions: Vec<Vec<Event>>,
-    /// Their memory.
+    /// The share of the memory budget that covers `revisions`.
     pub(super) share: Share,
-    /// Instead, the fragments of one revision that does not fit into memory.
+    /// The fragments of a single revision that does not fit into memory, instead of `revisions`.
     pub(super) long: Vec<EventRows>,
-    /// Everything below was read.
+    /// The first revision after this slice.
     pub(super) next: Revision,
     /// The store's revision when the read began.
     pub(super) current: Revision,
 }
 
 impl Slice {
-    /// Reads history from a revision on.
+    /// Reads the next slice of a watcher's events, starting at the revision `from`.
     ///
     /// # Errors
     /// The revision was compacted.
@@ -98,7 +98,7 @@ impl Slice {
     }
 }
 
-/// The turns in which streams read history, and those of `prefetch.rs`.
+/// The fair lanes that limit the concurrent history reads and prefetches of all streams.
 pub(super) struct Readers {
     history: Arc<Lane>,
     pub(super) prefetches: Arc<Lane>,
@@ -111,7 +111,7 @@ impl Default for Readers {
     }
 }
 
-/// A slice that is being read, for the stream that holds this.
+/// A stream's handle to a history read that runs on another thread.
 pub(super) struct Reading {
     state: Arc<Mutex<State>>,
     meter: Meter,
@@ -126,7 +126,7 @@ enum State {
 }
 
 impl Readers {
-    /// Begins to read what a watcher wants; the mailbox wakes the stream at the end.
+    /// Starts reading a slice of history for a watcher. `mailbox` wakes the stream when it is done.
     pub(super) fn begin(
         &self,
         reader: &Reader,
@@ -170,12 +170,12 @@ impl Readers {
 }
 
 impl Reading {
-    /// Whether the slice was read.
+    /// Whether the read has finished.
     pub(super) fn is_over(&self) -> bool {
         !matches!(*self.state.lock(), State::Waiting)
     }
 
-    /// The slice; `None` if it was dropped.
+    /// Returns the result of the read; `None` if the slice was not taken in time and was dropped.
     pub(super) fn take(self) -> Option<Result<Slice, Rejection>> {
         let state = std::mem::take(&mut *self.state.lock());
         if let State::Read(slice) = state { Some(slice) } else { None }

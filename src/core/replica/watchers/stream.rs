@@ -1,9 +1,9 @@
 //! [`WatchStream`]: the watchers of one gRPC stream, and the queue of its
 //! responses.
 //!
-//! Requests are answered at once into the queue of responses; events join it as
-//! notes and history are worked off, one small step after another, only while
-//! that queue is empty. So few responses are made before the client can take them.
+//! The response to a request is queued at once. Events are queued in small steps, from notes and
+//! from history, and only while the queue is empty. So few responses are built before the client
+//! can receive them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,63 +28,63 @@ use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kat_proto::ids::Revision;
 
-/// Watchers whose rights are checked before other streams have their turn.
+/// How many watchers have their permissions checked before the stream yields to other tasks.
 const CHECKED_MAX: usize = 512;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const NEGATIVE_REVISION: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// How a stream behaves.
+/// The settings of a watch stream.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchOptions {
-    /// How often a quiet watcher that asked for it is told of progress.
+    /// The interval of progress notifications to idle watchers that have requested them.
     pub progress_every: Duration,
-    /// An encoded response from this size on is split, for watchers that asked.
+    /// The encoded size in bytes from which a response is split, if its watcher allows fragments.
     pub fragment_bytes: usize,
-    /// How the client is told why a watcher may not go on.
+    /// Converts a rejection into the `cancel_reason` that the client gets.
     pub reason: fn(Rejection) -> String,
 }
 
 /// The watchers of one gRPC stream, and the responses to them, in order.
 ///
-/// - Between two calls of `request` the gRPC service takes what `next` has: that
-///   bounds the queue of answers.
+/// - Between two calls of `request`, the gRPC service takes all ready responses from `next`. That
+///   bounds the response queue.
 pub struct WatchStream {
     pub(super) hub: Arc<Watchers>,
     number: u64,
     pub(super) mailbox: Arc<Mailbox>,
     options: WatchOptions,
-    /// By their numbers in the hub, which are never used again.
-    /// They are boxed, because the nodes of the map are half empty.
+    /// The watchers, by their numbers in the hub, which are never reused. They are boxed, because
+    /// the nodes of the map are half empty.
     pub(super) watchers: BTreeMap<u64, Box<Watcher>>,
-    /// The numbers by the ids that the client knows.
+    /// Maps each watch id that the client knows to the watcher's number in the hub.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
     watcher_bytes: usize,
     /// The responses to send next.
     pub(super) responses: VecDeque<Outgoing>,
-    /// The memory that they and the last one take.
+    /// The memory reservation for the queued responses and the one that is being sent.
     pub(super) share: Share,
-    /// The memory that they have in common with the responses of other streams.
+    /// The memory reservation for events that the responses share with other streams.
     pub(super) common: Option<Arc<Share>>,
     /// Notes that were taken from the mailbox.
     pub(super) notes: VecDeque<Note>,
     pub(super) prefetch: Prefetch,
-    /// Watchers that read history.
+    /// The numbers of the watchers that are catching up from history.
     pub(super) behind: BTreeSet<u64>,
-    /// The next of them is the first from this number on.
+    /// The round-robin position in `behind`: the first watcher from this number on reads next.
     pub(super) turn: u64,
-    /// What is read for one of them.
+    /// The history read in progress, with the number of its watcher.
     reading: Option<(u64, Reading)>,
     progress: Progress,
     holder: Holder,
-    /// Rights must be checked of the watchers from this number on.
+    /// While a permission check is in progress, the watcher number at which it continues.
     check_from: Option<u64>,
     is_logged_out: bool,
 }
 
-/// What a step came to.
+/// The result of one step of a watch stream's work.
 enum Step {
     /// There may be more to do.
     Done,
@@ -93,7 +93,7 @@ enum Step {
 }
 
 impl Watchers {
-    /// A new stream.
+    /// Creates a watch stream without watchers.
     pub fn stream(self: &Arc<Watchers>, options: WatchOptions) -> WatchStream {
         WatchStream::new(Arc::clone(self), options)
     }
@@ -127,14 +127,13 @@ impl WatchStream {
         }
     }
 
-    /// Says in whose name the next requests are made; it is the same client each
-    /// time.
+    /// Sets the credentials for the next requests. They must always belong to the same client.
     pub fn belongs_to(&mut self, holder: Holder) {
         self.mailbox.set_user(&holder.caller.user);
         self.holder = holder;
     }
 
-    /// Takes a client's request.
+    /// Handles a client's request to create or cancel a watcher, or for progress.
     pub fn request(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(request),
@@ -148,8 +147,8 @@ impl WatchStream {
         }
     }
 
-    /// Answers a create request that the api refuses (rights): `created` and
-    /// `canceled` with this reason, in its turn.
+    /// Refuses a create request, for example for missing permissions. Queues a response with
+    /// `created`, `canceled` and `reason`, after the earlier responses.
     pub fn refuse(&mut self, reason: String) {
         let answer = response(NO_ID, self.current());
         self.respond(WatchResponse {
@@ -160,13 +159,13 @@ impl WatchStream {
         });
     }
 
-    /// The keys of the watcher with this id.
+    /// Returns the key range of the watcher with the watch id `id`.
     #[doc(hidden)]
     pub fn range_of(&self, id: i64) -> Option<&KeyRange> {
         Some(&self.watchers.get(self.ids.get(&id)?)?.interest.range)
     }
 
-    /// Estimates the memory of its watchers.
+    /// Estimates the memory of the stream's watchers, in bytes.
     #[doc(hidden)]
     pub fn watcher_bytes(&self) -> usize {
         self.watcher_bytes
@@ -177,13 +176,14 @@ impl WatchStream {
         self.is_logged_out
     }
 
-    /// The next response, in order; headers have the revision alone. `None` when
-    /// the member stops, or the client must log in again. Cancel-safe.
+    /// Waits for the next response, whose header has only the revision set. Returns `None` when the
+    /// member stops, or the client must log in again. Cancel-safe.
     pub async fn next(&mut self) -> Option<WatchResponse> {
         self.next_outgoing().await?.into_whole().ok()
     }
 
-    /// The same, where a large revision is still in the store.
+    /// Waits for the next response like `next`, but leaves the events of a large revision in the
+    /// store, to be read while they are sent.
     #[doc(hidden)]
     pub async fn next_outgoing(&mut self) -> Option<Outgoing> {
         loop {
@@ -225,7 +225,7 @@ impl WatchStream {
 impl WatchStream {
     fn create(&mut self, mut request: WatchCreateRequest) {
         if request.key.is_empty() {
-            // The first key there is.
+            // The smallest possible key.
             request.key = vec![0].into();
         }
         if request.start_revision < 0 {
@@ -255,13 +255,14 @@ impl WatchStream {
         self.watcher_bytes += watcher.bytes();
         self.watchers.insert(number, Box::new(watcher));
         self.hub.count(1, 0);
-        // What was reduced since the client was admitted may have missed this one.
+        // A permission check since the client was authenticated may have missed this watcher.
         if self.holder.is_outdated(self.hub.reader()) {
             self.check_from = Some(0);
         }
     }
 
-    /// Ids go up from 0, around those that clients chose; none comes back.
+    /// Returns the next free watch id. Ids count up from 0, skip those that the client chose, and
+    /// are never reused.
     fn next_free_id(&mut self) -> i64 {
         while self.ids.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -270,8 +271,8 @@ impl WatchStream {
         self.next_id - 1
     }
 
-    /// Registers a new watcher if it needs no history; returns the store's revision,
-    /// which is the one below its first if it watches from now on.
+    /// Registers a new watcher in the hub, unless it must read history first. Returns the store's
+    /// revision; a watcher without a start revision begins right after it.
     fn register(&self, number: u64, watcher: &mut Watcher) -> Revision {
         let from_now = watcher.start == Revision(0);
         if !from_now && watcher.start <= self.hub.published() {
@@ -322,7 +323,7 @@ impl WatchStream {
             self.reading = Some((number, self.begin_reading(&self.watchers[&number])));
         }
         let Some(first) = self.notes.front() else { return self.fetch() };
-        // Notes come in order, so everything below the first was delivered.
+        // Notes are in order, so all revisions before the first note were delivered.
         if self.answer_progress(Revision(first.revision.0 - 1)) {
             return Step::Done;
         }
@@ -339,12 +340,12 @@ impl WatchStream {
         self.behind.range(self.turn..).next().or_else(|| self.behind.first()).copied()
     }
 
-    /// Empties the mailbox; if that brings no notes, answers progress requests.
+    /// Takes the notes from the mailbox. If there are none, answers progress requests.
     fn fetch(&mut self) -> Step {
         if self.progress.is_due() {
             self.progress.on_tick(self.current(), &mut self.watchers);
         }
-        // In this order: what was published before is in the mailbox now.
+        // Read the published revision first: all notes up to it are then in the mailbox.
         let published = self.hub.published();
         self.mailbox.empty_into(&mut self.notes);
         if !self.notes.is_empty() || self.answer_progress(published) {
@@ -358,8 +359,8 @@ impl WatchStream {
         }
     }
 
-    /// Answers the first progress request if everything up to its revision was
-    /// delivered; whether there was one.
+    /// Handles the first progress request if its revision is at most `delivered`, and returns
+    /// whether it did.
     fn answer_progress(&mut self, delivered: Revision) -> bool {
         let answered = self.progress.answer(delivered, &self.watchers);
         self.responses.extend(answered.iter().flatten().cloned().map(Outgoing::from));
@@ -377,13 +378,12 @@ impl WatchStream {
     }
 }
 
-// Rights: when they may have been reduced, each watcher is checked again, and canceled if
-// it may not go on, before any other response is sent. If the client must log in again,
-// the whole stream ends: client libraries begin a new one with a new token, in which
-// their watchers go on where they were.
+// Permissions: when they may have been reduced, each watcher is checked again, and canceled if it
+// has lost access, before any other response is sent. If the client must log in again, the whole
+// stream ends: client libraries open a new stream with a new token, and resume their watchers.
 impl WatchStream {
-    /// Begins to check. Watchers about which something is to be told are first: one
-    /// that may not be told it is canceled, so that it never goes on with a gap.
+    /// Starts a permission check of all watchers. Those with queued events are checked first, and
+    /// canceled if their events must be dropped, so that no watcher continues after a gap.
     fn recheck(&mut self) {
         let Some(caller) = self.renewed() else { return };
         let mut refused = BTreeMap::new();
@@ -402,7 +402,7 @@ impl WatchStream {
         self.check_from = Some(0);
     }
 
-    /// Checks the watchers from a number on, as many as one step may.
+    /// Checks the permissions of up to `CHECKED_MAX` watchers, starting at the number `from`.
     fn check_rights(&mut self, from: u64) {
         self.check_from = None;
         let Some(caller) = self.renewed() else { return };
@@ -419,8 +419,8 @@ impl WatchStream {
         }
     }
 
-    /// The client as of now; `None` if there is nothing to check, because accounts are
-    /// not enforced, there is no watcher, or the client must log in again.
+    /// Returns the client at the current auth revision; `None` if there is nothing to check,
+    /// because authentication is off, there is no watcher, or the client must log in again.
     fn renewed(&mut self) -> Option<Caller> {
         if !self.hub.reader().is_auth_on() || self.watchers.is_empty() {
             return None;
@@ -433,7 +433,7 @@ impl WatchStream {
 
 #[cfg(test)]
 impl WatchStream {
-    /// Whether it has work that does not wait for new events.
+    /// Whether the stream has work that does not wait for new events.
     pub(super) fn is_busy(&self) -> bool {
         self.reading.is_some() || self.check_from.is_some() || !self.notes.is_empty()
     }

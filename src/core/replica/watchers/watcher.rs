@@ -11,60 +11,60 @@ use kat_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse}
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb;
 
-/// The id in responses that concern no watcher, or all of a stream.
+/// The watch id in responses that concern no watcher, or all watchers of a stream.
 pub(super) const NO_ID: i64 = -1;
 
 /// Where a watcher gets its events from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It is registered in the index, and everything before was delivered.
+    /// The watcher is registered in the hub's index, and all earlier events were delivered.
     Synced,
-    /// It is not registered, and reads history.
+    /// The watcher is not registered, and is catching up from the store's history.
     Behind,
-    /// Its next revision was compacted: it hears nothing, and keeps its id
-    /// until the client cancels it.
+    /// The watcher's next revision was compacted. It gets no more events, and keeps its id until
+    /// the client cancels it.
     Compacted,
 }
 
-/// What a watcher wants to be told.
+/// The keys, event kinds and response options that a watcher has requested.
 #[derive(Clone, Debug)]
 pub(super) struct Interest {
-    /// What it watches.
+    /// The watched key or range.
     pub(super) range: KeyRange,
-    /// Which events it wants.
+    /// The kinds of events that pass the watcher's filters.
     pub(super) wants: Kinds,
-    /// Whether it wants what the keys held before.
+    /// Whether each event includes the key's previous value.
     pub(super) prev_kv: bool,
-    /// The size from which on its responses are split, if it allows that.
+    /// The size in bytes from which responses are split; `None` if the watcher allows no fragments.
     pub(super) fragment_bytes: Option<usize>,
 }
 
 /// One watcher of a stream.
 ///
-/// - Everything below `next` that it wants was delivered, or is in its batch; nothing
-///   from there on.
+/// - All of its events before the revision `next` were delivered or are in its batch, and no later
+///   event was.
 #[derive(Debug)]
 pub(super) struct Watcher {
-    /// Its name on the stream.
+    /// The watch id by which the client knows this watcher.
     pub(super) id: i64,
-    /// What it wants to be told.
+    /// The keys, event kinds and response options that the watcher has requested.
     pub(super) interest: Interest,
-    /// The first revision that it asked for; 0 is what came after its creation.
+    /// The requested start revision; 0 means the revision after the watcher's creation.
     pub(super) start: Revision,
-    /// The first revision that it has not got yet.
+    /// The first revision that the watcher has not received yet.
     pub(super) next: Revision,
-    /// Where it gets its events from.
+    /// Whether the watcher is synced, reads history, or was ended by a compaction.
     pub(super) state: State,
-    /// Whether it is told of progress now and then.
+    /// Whether the watcher gets periodic progress notifications.
     pub(super) notify: bool,
-    /// Whether no event went out since the last round of progress.
+    /// Whether no event was sent to the watcher since the last tick of the progress timer.
     pub(super) quiet: bool,
-    /// What was read of history, and not delivered yet; it ends below `next`.
+    /// Events that were read from history and not sent yet. All are before the revision `next`.
     pub(super) batch: Batch,
 }
 
 impl Watcher {
-    /// What a client asked for, behind until it is registered.
+    /// Creates a watcher from a client's request, in the state `Behind` until it is registered.
     pub(super) fn new(
         id: i64,
         range: KeyRange,
@@ -92,22 +92,22 @@ impl Watcher {
         self.state == State::Synced && self.start <= revision
     }
 
-    /// Estimates its memory, with its entries in the maps of the stream and the hub.
+    /// Estimates the watcher's memory in bytes, including its entries in the stream and the hub.
     pub(super) fn bytes(&self) -> usize {
         let KeyRange { from, to } = &self.interest.range;
         // The allocator rounds a size up by at most a quarter.
         4 * size_of::<Watcher>() + (from.len() + to.as_ref().map_or(0, Bytes::len)) * 5 / 4
     }
 
-    /// A response of this watcher without events.
+    /// Returns a response for this watcher without events, with `revision` in its header.
     pub(super) fn response(&self, revision: Revision) -> WatchResponse {
         response(self.id, revision)
     }
 }
 
 impl Interest {
-    /// Returns the events that the watcher gets of those of its range at one revision; `None` as
-    /// soon as one does not fit into memory.
+    /// Filters the `events` of one revision, and converts them for a response. Returns `None` as
+    /// soon as `fits` reports that an event does not fit into memory.
     pub(super) fn told_of<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
@@ -130,7 +130,7 @@ impl Interest {
         lacking.map(|it| (it.kv.key.clone(), Revision(it.kv.mod_revision)))
     }
 
-    /// The watcher's choice, for events that are read while they are sent.
+    /// Returns the watcher's filter for events that are read from the store while they are sent.
     pub(super) fn filter(&self) -> EventFilter {
         let Kinds { puts, deletes } = self.wants;
         EventFilter { range: self.range.clone(), puts, deletes, prev_kv: self.prev_kv }
@@ -146,7 +146,7 @@ impl Interest {
     }
 }
 
-/// A response without events.
+/// Returns a response without events for the watch id `id`, with `revision` in its header.
 pub(super) fn response(id: i64, revision: Revision) -> WatchResponse {
     let header = ResponseHeader { revision: revision.0, ..ResponseHeader::default() };
     WatchResponse { header: Some(header), watch_id: id, ..WatchResponse::default() }
@@ -163,7 +163,7 @@ fn previous(event: &Event, revision: Revision, reader: &Reader) -> Option<mvccpb
     }
 }
 
-/// Which kinds of events etcd's filters leave; those unknown filter nothing.
+/// Returns the kinds of events that pass etcd's watch filters. Unknown filters are ignored.
 fn kinds(filters: &[i32]) -> Kinds {
     let has = |filter: FilterType| filters.contains(&(filter as i32));
     Kinds { puts: !has(FilterType::Noput), deletes: !has(FilterType::Nodelete) }
