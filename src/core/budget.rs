@@ -1,38 +1,39 @@
 //! The memory limit of the process, and the sizes of caches and queues under it.
 //!
-//! Each cache and queue has a constant size, and together they take about 1 GiB. Under a limit of
-//! less than twice that, all shrink in proportion. The other half of the limit remains for the
-//! program, the index and one large response. No size changes what a command does to the store.
+//! Each cache and queue has a constant size, and together they use about 1 GiB. Under a memory
+//! limit below 2 GiB, all of them shrink in proportion. The other half of the limit remains for the
+//! program, the key index and one large response. No size changes what a command does to the store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The limit from which on caches and queues have their full size.
+/// The memory limit, in bytes, at and above which caches and queues have their full size.
 const FULL_BYTES: u64 = 2 << 30;
-/// Under a lower limit they shrink no further.
+/// The memory limit, in bytes, below which caches and queues shrink no further.
 const LEAST_BYTES: u64 = 64 << 20;
-/// The least size of a queue that refuses what it cannot hold: ten of etcd's largest requests.
+/// The minimum size, in bytes, of a queue that refuses items when full: ten of etcd's largest
+/// requests.
 const QUEUE_BYTES_MIN: usize = 16 << 20;
 
-/// 0 is no limit.
+/// The memory limit of the process, in bytes; 0 means no limit.
 static LIMIT: AtomicU64 = AtomicU64::new(0);
 
-/// Sets the limit. Some sizes of a member are fixed when it opens.
+/// Sets the memory limit of the process. A member that is already open keeps some of its sizes.
 pub fn set_limit(bytes: Option<u64>) {
     LIMIT.store(bytes.unwrap_or(0), Ordering::Relaxed);
 }
 
-/// Returns the limit in bytes, if there is one.
+/// Returns the memory limit of the process in bytes, if one is set.
 pub fn limit() -> Option<u64> {
     Some(LIMIT.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
 }
 
-/// Returns the memory of the process that the kernel cannot drop.
+/// Returns the anonymous resident memory of the process in bytes, which the kernel cannot drop.
 pub fn used_bytes() -> u64 {
     // Some sandboxes report only the resident size.
     status_bytes("RssAnon:").unwrap_or_else(resident_bytes)
 }
 
-/// Returns that memory and the pages of the program.
+/// Returns the resident set size of the process in bytes, including the pages of the executable.
 pub fn resident_bytes() -> u64 {
     status_bytes("VmRSS:").unwrap_or(0)
 }
@@ -43,13 +44,14 @@ fn status_bytes(name: &str) -> Option<u64> {
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
-/// Returns the size of a cache, or of a budget for which callers wait, that has `bytes` without a
-/// limit.
+/// Scales the size of a cache, or of a budget for which callers wait, to the memory limit. `bytes`
+/// is the size without a limit.
 pub fn scaled(bytes: usize) -> usize {
     limit().map_or(bytes, |limit| under(limit, bytes))
 }
 
-/// Returns the size of a queue that refuses or drops what it cannot hold.
+/// Scales the size of a queue that refuses or drops items when full. The memory limit shrinks such
+/// a queue no further than `QUEUE_BYTES_MIN`.
 pub fn scaled_queue(bytes: usize) -> usize {
     scaled(bytes).max(bytes.min(QUEUE_BYTES_MIN))
 }

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::replica::{Failure, Unavailable};
 use crate::store::{Denied, Rejection};
 
-/// A row of the table: code and text.
+/// The gRPC status code and message with which a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refusal(pub Code, pub &'static str);
 
@@ -20,7 +20,7 @@ macro_rules! table {
         $(pub const $name: Refusal =
             Refusal(Code::$code, concat!("etcdserver: ", $text));)*
 
-        /// All rows, with their names.
+        /// All refusals with the prefix `etcdserver: `, each with the name of its constant.
         #[cfg(any(test, feature = "testing"))]
         pub const TABLE: &[(&str, Refusal)] = &[$((stringify!($name), $name)),*];
     };
@@ -89,7 +89,8 @@ table! {
     CORRUPT = DataLoss "corrupt cluster";
 }
 
-/// Errors whose text has no prefix.
+/// The refusal of a sorted `RangeStream`. The messages from here on are outside the table of
+/// `etcdserver: ` errors.
 pub const NO_SORTED_STREAM: Refusal =
     Refusal(Code::Unimplemented, "RangeStream does not support custom sort orders");
 pub const NO_FILTERED_STREAM: Refusal =
@@ -113,7 +114,8 @@ pub const NO_SPACE_TO_DEFRAGMENT: Refusal = Refusal(
 );
 pub const TOO_DAMAGED_TO_DEFRAGMENT: Refusal =
     Refusal(Code::DataLoss, "the store is damaged, and is not defragmented: run kat-agent scrub");
-/// The member has executed nothing, so the caller may try another one. `kat_state` knows the text.
+/// The member does not serve clients yet and has executed nothing, so the client may try another
+/// member. The client library `kat_state` recognizes this message.
 pub const NOT_SERVING_YET: Refusal =
     Refusal(Code::Unavailable, "the member serves no clients yet; its log says what it waits for");
 pub const NO_LINKS: Refusal = Refusal(
@@ -129,7 +131,7 @@ pub const AGENT_KEYS: Refusal = Refusal(
 pub const DEADLINE_EXCEEDED: Refusal = Refusal(Code::DeadlineExceeded, "context deadline exceeded");
 
 impl Refusal {
-    /// The whole text.
+    /// Returns the status message, including any `etcdserver: ` prefix.
     pub fn text(self) -> &'static str {
         self.1
     }

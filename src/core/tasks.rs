@@ -1,4 +1,4 @@
-//! Spawns tokio tasks without their types.
+//! Spawns type-erased tokio tasks, to shorten the build.
 //!
 //! tokio compiles its task machinery anew for each type of future or closure, and twice for a
 //! future. Code that does not run for each request pays an allocation instead.
@@ -18,7 +18,7 @@ pub fn boxed<'a, T>(task: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, 
     Box::pin(task)
 }
 
-/// Starts work on tokio's blocking pool. Dropping the result does not stop it.
+/// Starts `work` on tokio's blocking pool. Dropping the returned future does not stop the work.
 pub fn spawn_blocking<T: Any + Send>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     BlockingTask(spawn_any(Box::new(move || Box::new(work()))), PhantomData)
 }
