@@ -82,14 +82,18 @@ async fn a_flood_without_requests_does_not_displace_a_served_client_on_any_port(
             hyper::Result::Ok(())
         };
         ask().await.unwrap();
-        let mut flood = Vec::new();
+        let mut flood = JoinSet::new();
         for _ in 0..100 {
             let mut stream = connect().await;
             // The server may have closed it already.
             stream.write_all(beginning).await.ok();
-            flood.push(stream);
+            flood.spawn(async move { stream.read_to_end(&mut Vec::new()).await.ok() });
         }
-        timeout(TIMEOUT, flood[2].read_to_end(&mut Vec::new())).await.expect("it is closed").ok();
+        // The server's threads decide which connections are displaced. Any other one lasts until
+        // the peer port's idle timeout, which closes the served connection too.
+        for _ in 0..3 {
+            timeout(TIMEOUT, flood.join_next()).await.expect("the server closes a connection");
+        }
         ask().await.unwrap_or_else(|why| panic!("{port}, {beginning:?}: {why}"));
     };
     for beginning in [&b""[..], PREFACE] {
