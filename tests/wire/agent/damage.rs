@@ -134,7 +134,9 @@ fn serves(server: &mut Server, case: &str) -> bool {
 fn command(server: &Server, words: &[&str]) -> (Output, Value) {
     let (host, data) = (Host::new("home"), server.path("data"));
     let output = host.output(&[words, &["--data-dir", data.to_str().unwrap(), "--json"]].concat());
-    let json = [&output.stdout, &output.stderr].map(|text| serde_json::from_slice(text).ok());
+    // A slow command prints its progress before the error.
+    let error = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap();
+    let json = [&output.stdout, error].map(|text| serde_json::from_slice(text).ok());
     let json = json.into_iter().flatten().next();
     let json = json.unwrap_or_else(|| panic!("{words:?}: {output:?}"));
     (output, json)

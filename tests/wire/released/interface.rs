@@ -96,8 +96,10 @@ impl Subject {
         let output = self.command(&format!("{words} --json")).output().unwrap();
         let name = format!("[{when}] {words}:");
         found.insert(format!("exit {name} {}", output.status.code().unwrap()));
-        let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-        for json in serde_json::Deserializer::from_slice(&text).into_iter::<Value>().flatten() {
+        // A slow command prints its progress before the error.
+        let error = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap();
+        let text = if output.stdout.is_empty() { error } else { &output.stdout };
+        for json in serde_json::Deserializer::from_slice(text).into_iter::<Value>().flatten() {
             add_fields(&format!("json {name} "), &json, found);
         }
     }
