@@ -79,7 +79,7 @@ help:
 	@echo 'make buckets install the servers of S3 that the tests of the archive run'
 	@echo 'make deps    install the system packages that the build needs'
 	@echo 'make libraries  also fetch RocksDB and jemalloc, and configure plain cargo to use them'
-	@echo 'make env     print that configuration, for cargo outside the checkout: eval "$$(make env)"'
+	@echo 'make env     print that configuration, for cargo outside the checkout: eval "$$(make -s env)"'
 	@echo
 	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
 
