@@ -61,7 +61,7 @@ pub(crate) async fn run<T: Send + 'static>(
     })
 }
 
-/// Does the same as [`run`] for work that blocks.
+/// Runs blocking work and shows its progress, like [`run`].
 pub(crate) async fn blocking<T: Send + 'static>(
     progress: &Progress,
     work: impl FnOnce(&Progress) -> Result<T, Failure> + Send + 'static,
@@ -70,7 +70,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     run(progress, async move { tokio::task::block_in_place(|| work(&shared)) }).await
 }
 
-/// The exit code that belongs to the next signal.
+/// Waits for SIGINT or SIGTERM, and returns the exit code for that signal.
 async fn either(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
     tokio::select! {
         _ = interrupt.recv() => INTERRUPTED,

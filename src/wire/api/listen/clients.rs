@@ -21,14 +21,16 @@ use crate::api::metrics::registry::Gauge;
 use crate::net::http2::Role;
 use kat_core::budget;
 
-/// One connection for so many bytes of a memory limit is served, whatever else takes memory.
+/// Bytes of the memory limit per guaranteed connection. That many connections are served, however
+/// much memory is in use.
 const ASSURED_BYTES_EACH: u64 = 128 << 10;
-/// The connections that may wait for memory. Then the oldest is refused: the next may be a probe.
+/// The maximum number of connections that wait for memory. Beyond it, the oldest is refused,
+/// because the next one may be a probe.
 const WAITING_MAX: usize = 256;
-/// How often a waiting connection looks for memory.
+/// How often a waiting connection checks for free memory.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The beginnings of the paths that are served without a wait.
+/// The path prefixes of probes, which never wait for memory.
 const PROBES: [&str; 5] =
     ["/health", "/livez", "/readyz", "/metrics", "/grpc.health.v1.Health/Check"];
 
@@ -36,9 +38,9 @@ const PROBES: [&str; 5] =
 pub(crate) struct ClientLimit {
     files: ConnectionLimit,
     unused: Arc<Unused>,
-    /// The connections that have got their memory.
+    /// The number of connections that have been admitted under the memory limit.
     admitted: AtomicUsize,
-    /// The others wait here, in turn.
+    /// The first-in, first-out queue of connections that wait for memory.
     queue: Mutex<()>,
 }
 
@@ -115,7 +117,7 @@ impl ClientLimit {
 }
 
 impl ClientSlot {
-    /// Tells whether a request needs [`ClientSlot::wait`].
+    /// Returns whether a request must first call [`ClientSlot::wait`].
     pub(super) fn must_wait(&self, path: &str) -> bool {
         budget::limit().is_some()
             && !self.usage.is_admitted.load(Ordering::Relaxed)

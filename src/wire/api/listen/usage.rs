@@ -27,18 +27,19 @@ use tokio_util::sync::CancellationToken;
 use crate::api::listen::limit::{ConnectionLimit, ConnectionSlot};
 use crate::net::http2::Role;
 
-/// A connection without a first request is closed before all others after so long.
+/// A connection that has sent no request is closed before all others after this time.
 const SILENT_MIN: Duration = Duration::from_secs(2);
-/// Other connections make room only after so long without a request.
+/// The minimum idle time after which a connection that has sent a request may be closed.
 const UNUSED_MIN: Duration = Duration::from_secs(1);
-/// The time for both in a flood of a listener without calls: it has few connections, and a probe
-/// or a member must not wait for long.
+/// The minimum idle time before a connection is closed during a flood of a metrics or peer
+/// listener. Such a listener has few connections, and a probe or a peer must not wait for long.
 const PAGES_UNUSED_MIN: Duration = Duration::from_millis(20);
-/// The time for a TLS handshake in a flood of handshakes on such a listener.
+/// The time allowed for a TLS handshake during a flood of handshakes on a metrics or peer listener.
 const PAGES_HANDSHAKE_MIN: Duration = Duration::from_millis(250);
-/// A flood has at least so many connections, and an eighth of the unused ones.
+/// The minimum number of connections without a request that count as a flood. They must also be an
+/// eighth of the idle connections.
 const FLOOD_MIN: usize = 4;
-/// How long a listener for calls waits for a connection to end, before it ends the next one.
+/// How long a client listener waits for a closing connection before it closes the next one.
 const END_EVERY: Duration = Duration::from_millis(100);
 
 /// The progress of a connection towards its first request.
@@ -67,7 +68,7 @@ impl Unused {
         Arc::new(Unused { role, last: AtomicU64::new(0), connections: Mutex::default() })
     }
 
-    /// Waits until another connection may be open, and ends unused ones for that.
+    /// Waits for a free connection slot, and closes idle connections to get one.
     pub(super) async fn acquire(&self, limit: &ConnectionLimit) -> ConnectionSlot {
         loop {
             if let Some(slot) = self.make_room(limit, limit.acquire()).await {
@@ -76,7 +77,7 @@ impl Unused {
         }
     }
 
-    /// Ends a connection if all are taken, and waits briefly for a slot.
+    /// Closes an idle connection if no slot is free, and waits briefly for a slot.
     pub(super) async fn make_room(
         &self,
         limit: &ConnectionLimit,
@@ -89,7 +90,8 @@ impl Unused {
         timeout(wait, slot).await.ok()
     }
 
-    /// Ends the chosen connection that is next in the order. Returns whether there was one.
+    /// Closes the next idle connection among those that `is_chosen` accepts, in the order that the
+    /// module describes. Returns whether it closed one.
     pub(super) fn end_one(&self, is_chosen: impl Fn(&Usage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
         let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
@@ -105,8 +107,8 @@ impl Unused {
     }
 }
 
-/// Chooses among connections by their stage, and by how long they have been unused. `None` stands
-/// for a connection that is ending: it still has its slot, so it counts towards a flood.
+/// Chooses the connection to close, by stage and idle time. `None` in the list stands for a
+/// connection that is already closing: it still has its slot, so it counts towards a flood.
 fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> Option<T> {
     let many = FLOOD_MIN.max(unused.len() / 8);
     let unserved = unused.iter().filter(|it| it.0 != Stage::Used).count();
@@ -138,7 +140,7 @@ pub(crate) struct Usage {
     number: u64,
     /// Cancelled when the connection must end.
     pub(super) end: CancellationToken,
-    /// Whether it has got its memory (`clients.rs`).
+    /// Whether the connection has been admitted under the memory limit (`clients.rs`).
     pub(super) is_admitted: AtomicBool,
     state: Mutex<Requests>,
 }
@@ -146,12 +148,12 @@ pub(crate) struct Usage {
 struct Requests {
     open: usize,
     stage: Stage,
-    /// When the last one ended, or the stage began.
+    /// When the last request ended, or the current stage began.
     since: Instant,
 }
 
 impl Usage {
-    /// A new connection, which is unused until its first request.
+    /// Registers a new connection, which is idle until its first request.
     pub(super) fn new(unused: &Arc<Unused>, end: CancellationToken) -> Arc<Usage> {
         let usage = Arc::new(Usage {
             unused: Arc::clone(unused),
@@ -164,13 +166,13 @@ impl Usage {
         usage
     }
 
-    /// Returns since when it is unused, if it is.
+    /// Returns since when the connection is idle, or `None` if it has an open request.
     fn since(&self) -> Option<Instant> {
         let state = self.state.lock();
         (state.open == 0).then_some(state.since)
     }
 
-    /// Advances it to a stage, unless it has come that far already.
+    /// Advances the connection to `stage`, unless it has reached that stage already.
     pub(super) fn reach(&self, stage: Stage) {
         let mut state = self.state.lock();
         if state.stage < stage {
@@ -178,7 +180,7 @@ impl Usage {
         }
     }
 
-    /// Counts it as used from now on.
+    /// Counts one more open request, so that the connection is not closed as idle.
     pub(super) fn keep(&self) {
         let mut state = self.state.lock();
         (state.open, state.stage) = (state.open + 1, Stage::Used);
@@ -189,7 +191,7 @@ impl Usage {
         self.end.cancelled().await;
     }
 
-    /// Returns when the connection has had no request for so long, or must make room.
+    /// Returns when the connection has been idle for `unused_max`, or must close for a new one.
     pub(super) async fn ended(&self, unused_max: Duration) {
         loop {
             let unused = self.since().map_or(Duration::ZERO, |since| since.elapsed());
