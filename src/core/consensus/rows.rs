@@ -122,7 +122,7 @@ pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), D
     Ok((number(first), number(second)))
 }
 
-/// Reads how often the log was opened.
+/// Reads the boot number, which increases each time the log is opened.
 pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
     read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
 }

@@ -1,5 +1,5 @@
-//! [`persist`]: writes what raft leaves for the disk. It is the only code of the log that
-//! waits for one.
+//! [`persist`]: writes raft's entries and hard state to the log, and waits for the fsync, so that
+//! the driver never waits for the disk.
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};

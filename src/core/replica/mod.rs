@@ -27,7 +27,8 @@
 //!   whose proposal ids have this member's id and current boot number.
 //! - Connections share the log and the applier by cost (`fair/`, `proposals/admission.rs`).
 //! - The log is truncated only up to the flushed index, with a delay of one flush.
-//! - Time comes only from [`Clock`], randomness only from raft's election timeout.
+//! - The driver, the writer and the applier take time only from [`Clock`], and randomness only from
+//!   raft's election timeout.
 //! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
 //!   A member that lags too far gets a snapshot (`snapshots.rs`).
 //! - A member that stops making progress gives up leadership, and reports the stall

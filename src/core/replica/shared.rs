@@ -30,8 +30,7 @@ use crate::engine::Generations;
 use crate::store::{self, Reader};
 use kat_proto::ids::{ClusterId, LogIndex};
 
-/// One member, seen by several threads. Every part has its own lock, and none is
-/// held while another is taken.
+/// The state of one member that its threads share. Each part has its own lock.
 pub(super) struct Shared {
     pub(super) identity: Identity,
     /// Ids that the cluster had before it was recovered.

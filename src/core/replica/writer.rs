@@ -1,4 +1,4 @@
-//! [`Writer`]: the only code that waits for the log's disk.
+//! [`Writer`]: appends the driver's batches to the raft log and waits for their fsync.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -58,8 +58,8 @@ pub enum Rejection {
     /// An authentication or permission check has failed, or a user or role change is invalid.
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// The member that proposed it should have refused it. A member checks what
-    /// it proposes, so no client gets this error.
+    /// The command is invalid. The proposing member checks its commands, so a client gets this
+    /// error only during a migration, for a request that etcd's log entries cannot express.
     #[error("malformed request")]
     Malformed,
 }

@@ -32,11 +32,12 @@
 //!            origin                           the older version of etcd that the data came from
 //!            stock                            the release of the stock members, as text
 //!            converted                        the key before which large rows are split
+//!            leftovers                        1 (8 BE), if a purge left rows for slow readers
 //! ```
 //!
-//! All but `applied`, `finished`, `allocated`, `stock` and `converted` are alike on all members
-//! at the same index; so are the whole rows of `revisions`, apart from those that a
-//! compaction has made unreadable and that are not purged yet.
+//! At the same log index, all members have the same rows, with these exceptions: `applied`,
+//! `finished`, `allocated`, `stock`, `converted` and `leftovers`; the remaining TTL of leases;
+//! whether a row of `revisions` is split; and compacted rows that are not purged yet.
 
 use std::ops::Deref;
 

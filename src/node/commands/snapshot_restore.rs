@@ -130,7 +130,8 @@ pub struct Restored {
     pub next: String,
 }
 
-/// Verifies a snapshot, and decides what to restore. Changes nothing.
+/// Verifies a snapshot, and decides what to restore. It changes no file, except that it completes
+/// an interrupted restore unless `dry_run` is set.
 ///
 /// # Errors
 /// The node runs, its directory belongs to something else, or the file is no intact snapshot.

@@ -32,7 +32,7 @@ pub struct Paths {
     pub pki_dir: PathBuf,
     /// The base directory for volumes.
     pub volume_base_path: PathBuf,
-    /// The instance id, locks and detached log of this node.
+    /// The directory that marks a machine that has had a node. It holds the receipt of a join.
     pub agent_dir: PathBuf,
     /// The admin socket in the data directory, or the link to it that `KAT_SOCKET` asks for.
     pub socket: PathBuf,

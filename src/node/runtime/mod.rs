@@ -6,6 +6,7 @@
 //! - `reload.rs`: reloads the configuration on SIGHUP.
 //! - `systemd.rs`: notifies systemd.
 //! - `fence.rs`: stops a node whose cluster was replaced by a recovery or a restore.
+//! - `standby.rs`: responds to local commands while the member is closed for a repair.
 
 pub(super) mod admin_routes;
 mod clients;

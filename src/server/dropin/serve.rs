@@ -119,7 +119,7 @@ pub(crate) enum Stage<'a> {
 }
 
 /// Runs a member until `stop` is cancelled. Returns `true` if the member stopped because it was
-/// removed from its cluster. It changes nothing that belongs to the process, so embedded members
+/// removed from its cluster. It handles no signals and never exits the process, so embedded members
 /// use it too.
 pub(crate) async fn run_member(
     settings: &Settings,

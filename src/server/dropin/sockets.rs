@@ -37,7 +37,7 @@ fn bind(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
     if address.is_ipv6() {
         set_ipv6_v6only(&socket, false)?;
     }
-    // Some sandboxes lack these options.
+    // Some sandboxes lack `SO_REUSEADDR`.
     socket.set_reuseaddr(true).ok();
     if reuses_port {
         socket.set_reuseport(true)?;

@@ -33,6 +33,9 @@
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads what is intact of a damaged member.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
+//! - `threads.rs`: stops the member's threads, also when its task is dropped.
+//! - `snapshots.rs`: stops a learner that cannot use the snapshots of its leader.
+//! - `stock_release.rs`: announces the release of the stock members during a migration.
 //!
 //! The configuration and the keys under `/kat/` are not handled in this module.
 

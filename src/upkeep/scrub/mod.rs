@@ -1,7 +1,7 @@
 //! The scrub: once a day, every member reads its files and compares its store with its peers.
 //!
 //! ```text
-//!   due, or requested ──▶ a mark in the log ──▶ each member: tables ▶ segments ▶ keys
+//!   due, or requested ──▶ a mark in the log ──▶ each member: keys ▶ tables ▶ segments
 //!                                                                │
 //!   record, status, metrics, repair ◀── verdict ◀── the digests of its peers at that mark
 //! ```

@@ -1,16 +1,16 @@
 //! etcd's client API: the gRPC services, the JSON gateway and the HTTP routes.
 //!
 //! ```text
-//!  server ── net ──┬── grpc ──── services ── member ── replica
-//!                  ├── http ──── gateway ──▶ grpc
-//!                  └── crate::transport: the routes of the peer port
+//!  server ── listen ──┬── grpc ──── services ── member ── replica
+//!                     ├── http ──── gateway ──▶ grpc
+//!                     └── crate::transport: the routes of the peer port
 //! ```
 //!
 //! `listen/` accepts connections, and `net::tls` verifies client certificates. gRPC calls go
 //! through the dispatcher (`grpc/dispatch.rs`) to their service (`services/`), all other requests
 //! to the HTTP routes (`http/`). The JSON gateway (`gateway/`) is a client of the gRPC services.
-//! `member.rs` holds the state that all services share. `proxy.rs` forwards the calls of clients
-//! to a remote cluster.
+//! `member.rs` holds the state that all services share. `proxy/` serves the calls that a proxy
+//! forwards to a remote cluster.
 //!
 //! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
 //! `load/` counts them by client and prefix, `contenders.rs` counts the open calls for each lock,

@@ -7,7 +7,7 @@ use http::header::{HeaderMap, HeaderName};
 /// The version of etcd whose API is served, as clients see it.
 pub const ETCD_VERSION: &str = "3.7.5";
 
-/// The header with the sender's version of kat. Stock etcd does not send it, and crashes on kat's
+/// The header with the sender's version of kat. Stock etcd does not send it, and cannot apply kat's
 /// log entries.
 pub(crate) const KAT: HeaderName = HeaderName::from_static("x-kat-version");
 

@@ -23,7 +23,7 @@ pub(crate) struct Metrics {
     pub(super) round_trips: HistogramVec,
     /// Which members are connected. Label `Local` is this member.
     pub(super) active: IntGaugeVec,
-    /// Connections that ended.
+    /// Counts how often an active peer has become inactive.
     pub(super) disconnected: IntCounterVec,
     /// The metrics of snapshots sent to peers.
     pub(super) sent_snapshots: Snapshots,

@@ -11,7 +11,7 @@ use kat_core::store::Reader;
 /// the newest storage format that this member supports.
 ///
 /// For peers, the cluster version is unparsable on purpose, except in the compatible phase. Stock
-/// etcd reads it before it joins, and then refuses to start instead of crashing at the first entry.
+/// etcd reads it before it joins, and then refuses to start instead of failing on kat's entries.
 pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
     let cluster = reader.cluster_version();
     let storage = cluster.as_deref().unwrap_or("unknown");

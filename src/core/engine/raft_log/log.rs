@@ -72,7 +72,8 @@ impl RaftLog {
         })
     }
 
-    /// Runs one of two functions. A scan may be under way on the same thread.
+    /// Runs `work` on the current backend, and panics on an I/O error. The read lock is recursive,
+    /// because a scan may be in progress on the same thread.
     pub(super) fn with<T>(&self, work: impl FnOnce(&Backend) -> io::Result<T>) -> T {
         self.survive(work(&self.backend.read_recursive()))
     }

@@ -140,7 +140,7 @@ impl Pending {
         ring.untimed.get(&count).is_some_and(|waiter| !waiter.answer.is_closed())
     }
 
-    /// Whether the waiter of this count waits, and its time is up.
+    /// Returns whether the waiter of proposal `count` has reached its deadline, or no longer waits.
     pub(in crate::replica) fn is_due(&self, count: u64, now: Duration) -> bool {
         self.ring.lock().timed(count).is_none_or(|waiter| waiter.deadline <= now)
     }

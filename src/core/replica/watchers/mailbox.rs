@@ -12,12 +12,13 @@ use crate::budget;
 use crate::store::Reduced;
 use kat_proto::ids::Revision;
 
-/// Notes that wait for one stream when a revision comes, 256 KiB of them. Beyond,
-/// the watchers that it concerns read history from that revision on. A revision
-/// that finds room is noted for all of them, so a stream's watchers, however many
-/// want the same key, need no history as long as the client keeps up.
+/// The maximum number of queued notes (192 KiB) at which a stream still accepts a revision. Beyond
+/// it, the affected watchers read the history from that revision on. An accepted revision is noted
+/// for all of them, so any number of watchers on one key need no history as long as the client
+/// keeps up.
 const NOTES_MAX: usize = 8192;
-/// The notes of all streams together, 32 MiB of them. Many streams get less room each.
+/// The maximum number of notes (24 MiB) of all streams together. With many streams, each gets a
+/// smaller limit.
 const ALL_NOTES_MAX: usize = 1 << 20;
 /// The capacity, in notes, that an emptied mailbox keeps. It is also a stream's minimum limit.
 const NOTES_KEPT: usize = 256;

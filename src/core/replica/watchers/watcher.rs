@@ -86,8 +86,8 @@ impl Watcher {
         }
     }
 
-    /// Whether everything that it wants up to this revision was delivered, so
-    /// that it may be sent progress.
+    /// Returns whether the watcher is synced and starts at or before `revision`. Both are needed
+    /// before it may be sent a progress notification.
     pub(super) fn is_synced_at(&self, revision: Revision) -> bool {
         self.state == State::Synced && self.start <= revision
     }

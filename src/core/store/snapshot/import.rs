@@ -315,8 +315,8 @@ impl Rows {
             return None;
         }
         let ttl = ttl.clamp(1, TTL_MAX);
-        // etcd records from time to time what is left of a lease. Here that is not done, so
-        // an old record would end the lease too early.
+        // A lease's checkpoint holds its remaining TTL. In a new cluster, each lease starts again
+        // with its whole TTL.
         let remaining = if self.keeps_members { remaining_ttl.clamp(0, ttl) } else { 0 };
         self.batch.put(LEASES, key, &pair_row(ttl, remaining));
         Some(())

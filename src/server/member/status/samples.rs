@@ -37,7 +37,7 @@ pub struct Sample {
     /// and deletions.
     read: Option<f64>,
     write: Option<f64>,
-    /// Bytes of the store on disk.
+    /// The store's logical size (`dbSize`) in bytes, before compression.
     size: i64,
     /// Bytes of memory that the process uses.
     memory: u64,

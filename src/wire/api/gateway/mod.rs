@@ -8,7 +8,7 @@
 //!
 //! - No code here is specific to one message type: all fields come from the descriptors of
 //!   `proto/`.
-//! - No more than one message is buffered, and its size is limited.
+//! - An HTTP call buffers one message, and a WebSocket a few. The size of each is limited.
 //! - A WebSocket carries the same messages in frames (`websocket.rs`).
 
 mod call;

@@ -317,7 +317,7 @@ impl Accepted {
         Ok((count > 0).then_some(byte[0]))
     }
 
-    /// Boxes the connection. Plain TCP, the most frequent kind, does without.
+    /// Boxes the TCP or Unix stream.
     pub(crate) fn into_any(self) -> Box<dyn AnyIo> {
         match self {
             Accepted::Tcp(stream) => Box::new(stream),
