@@ -148,17 +148,24 @@ fn a_defragmentation_outlasts_its_client_and_a_crash_after_it() {
         metric(server, "etcd_mvcc_db_total_size_in_bytes").is_some_and(|bytes| bytes < 1 << 20)
     };
     block_on(async {
-        let (mut client, mut revision) = (connect(&server.endpoint()).await, 0);
-        for number in 0..40 {
-            let put = client.put("key", text(number), None).await;
-            revision = put.unwrap().header().unwrap().revision();
+        // On a stalled machine, the call can end before it is cancelled.
+        for _ in 0..5 {
+            let (mut client, mut revision) = (connect(&server.endpoint()).await, 0);
+            for number in 0..40 {
+                let put = client.put("key", text(number), None).await;
+                revision = put.unwrap().header().unwrap().revision();
+            }
+            client.compact(revision, None).await.unwrap();
+            assert!(!is_small(&server));
+            let call = tokio::spawn(async move { client.defragment().await });
+            let has_begun = async || (runs(&server) || call.is_finished()).then_some(());
+            until_async("the defragmentation has begun", has_begun).await;
+            call.abort();
+            if call.await.is_err_and(|why| why.is_cancelled()) {
+                return;
+            }
         }
-        client.compact(revision, None).await.unwrap();
-        assert!(!is_small(&server));
-        let call = tokio::spawn(async move { client.defragment().await });
-        let has_begun = async || (runs(&server) || call.is_finished()).then_some(());
-        until_async("the defragmentation has begun", has_begun).await;
-        call.abort();
+        panic!("no defragmentation has outlasted its client");
     });
     until("it has ended", || (is_small(&server) && !runs(&server)).then_some(()));
     assert!(measured(&server)["storeBytes"].as_u64().unwrap() < 1 << 20);

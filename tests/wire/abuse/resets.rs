@@ -17,6 +17,7 @@ use crate::wait::block_on;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PRIORITY: u8 = 2;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
@@ -62,14 +63,20 @@ fn connect(port: u16, limit: Duration) -> TcpStream {
     socket
 }
 
+/// Reads the header and the payload of a frame, which must not end the connection.
+fn read_frame(socket: &mut impl Read) -> ([u8; 9], Vec<u8>) {
+    let mut head = [0; 9];
+    socket.read_exact(&mut head).expect("the connection stays open");
+    let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+    socket.read_exact(&mut payload).expect("a frame is whole");
+    assert_ne!(head[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+    (head, payload)
+}
+
 /// Reads until a call has ended, and returns whether its response had a message.
 fn read_call(socket: &mut impl Read) -> bool {
     loop {
-        let mut head = [0; 9];
-        socket.read_exact(&mut head).expect("the connection stays open");
-        let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
-        socket.read_exact(&mut payload).expect("a frame is whole");
-        assert_ne!(head[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+        let (head, payload) = read_frame(socket);
         if head[3] == HEADERS && head[4] & END_STREAM != 0 {
             // Only the first headers of a response begin with the status 200.
             return payload[0] != 0x88;
@@ -87,6 +94,13 @@ fn flood(port: u16, streams: u32, junk: fn(u32) -> Vec<u8>) -> TcpStream {
     socket
 }
 
+/// Checks that one frame of a flood makes the server reset its stream.
+fn expect_reset(port: u16, junk: fn(u32) -> Vec<u8>) {
+    let mut socket = connect(port, TIMEOUT);
+    socket.write_all(&[head(u32::MAX >> 2, 0), junk(1)].concat()).unwrap();
+    while read_frame(&mut socket).0[3..] != [RST_STREAM, 0, 0, 0, 0, 1] {}
+}
+
 fn late_data(stream: u32) -> Vec<u8> {
     frame(DATA, 0, stream, b"x")
 }
@@ -102,6 +116,7 @@ fn resets_that_a_client_does_not_read_take_little_memory_on_every_port() {
     let proxy = proxy(&member).start();
     for (server, port) in [(&member, CLIENT), (&member, PEER), (&member, EXTRA), (&proxy, CLIENT)] {
         for junk in [late_data, own_dependency] {
+            expect_reset(server.port(port), junk);
             let before = server.reset_memory_peak();
             let _open = flood(server.port(port), 2 << 20, junk);
             let grown = server.memory_peak().saturating_sub(before);
