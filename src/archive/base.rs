@@ -15,19 +15,20 @@ use crate::names::{Entry, Kind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_core::replica::Replica;
-use kat_core::store::{Cut, WriteSnapshot};
+use kat_core::store::{UnversionedState, WriteSnapshot};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::archive::{Lease, Object, State};
 
 /// A running upload of a base snapshot. Dropping it joins the thread, which holds the store open.
-pub(crate) struct Base {
+pub(crate) struct BaseUpload {
     /// The upload thread, which returns the base object and its state object (leases and users).
     pub(crate) job: Job<[Entry; 2]>,
     pub(crate) began: Duration,
 }
 
-/// Returns all leases and users of a `Cut` as a complete `State`, which needs no earlier one.
-pub(crate) fn whole(cut: &Cut) -> State {
+/// Returns all leases and users of a `UnversionedState` as a complete `State`, which needs no
+/// earlier one.
+pub(crate) fn complete_state(cut: &UnversionedState) -> State {
     let granted = cut.leases.iter().map(|(&id, &ttl)| Lease { id, ttl }).collect();
     State { since: 0, granted, ended: Vec::new(), accounts: Some(cut.accounts.clone()) }
 }
@@ -46,14 +47,14 @@ pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
     is_read
 }
 
-impl Base {
+impl BaseUpload {
     /// Starts uploading a base snapshot. Also returns the snapshot's revision, leases and users.
     pub(crate) fn begin(
         archive: &Archive,
         replica: &Replica,
         timeline: &Timeline,
         may_postpone: bool,
-    ) -> Result<(Base, Cut)> {
+    ) -> Result<(BaseUpload, UnversionedState)> {
         let (host, began, (sender, cut)) = (&*archive.host, archive.host.now(), sync_channel(1));
         let (archive, replica, timeline) = (archive.clone(), replica.clone(), timeline.clone());
         let work = move || {
@@ -72,12 +73,12 @@ impl Base {
                 _ => outcome,
             }
         };
-        let base = Base { job: Job::begin(host, "archive-base", work)?, began };
+        let base = BaseUpload { job: Job::begin(host, "archive-base", work)?, began };
         Ok((base, cut.recv().map_err(|_ended| Error::interrupted())?))
     }
 }
 
-impl Drop for Base {
+impl Drop for BaseUpload {
     fn drop(&mut self) {
         self.job.join();
     }
@@ -87,11 +88,12 @@ fn upload(
     archive: &Archive,
     replica: &Replica,
     timeline: &Timeline,
-    cut: &Cut,
+    cut: &UnversionedState,
     snapshot: &mut WriteSnapshot<'_>,
 ) -> Result<[Entry; 2]> {
-    let name = timeline.after(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
-    let (state, lineage) = (Some(whole(cut)), Some(lineage::of(replica, cut.revision)));
+    let name =
+        timeline.ordered_name(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
+    let (state, lineage) = (Some(complete_state(cut)), Some(lineage::of(replica, cut.revision)));
     let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
     Ok([base, archive.write(name.with(Kind::State), object)?])

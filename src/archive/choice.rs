@@ -1,4 +1,4 @@
-//! [`Wanted`]: chooses the timeline and the revision of a restore, and never guesses.
+//! [`RestoreTarget`]: chooses the timeline and the revision of a restore, and never guesses.
 //!
 //! If the operator names no timeline, the default is the only one that no other has replaced. A
 //! timeline replaces the timeline that it continues, unless the older cluster kept running: then
@@ -11,13 +11,13 @@ use crate::moment::{Moment, show_time};
 use crate::names::{Kind, Name};
 use crate::objects::Archive;
 use crate::replay::not_covered;
-use crate::restore::REVISIONS_SKIPPED;
+use crate::restore::RESTORE_REVISION_BUMP;
 use crate::timeline::Timeline;
-use crate::times::{self, Fit};
+use crate::times::{self, TimeFit};
 
 /// The restore target that the operator has chosen. The default is the newest state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct RestoreTarget {
     pub moment: Option<Moment>,
     /// The name of a timeline, or its number.
     pub timeline: Option<String>,
@@ -25,7 +25,7 @@ pub struct Wanted {
 
 /// A restorable state of an archive: a revision in a timeline.
 #[derive(Clone, Copy)]
-pub struct Point<'a> {
+pub struct RestorePoint<'a> {
     pub timeline: &'a Timeline,
     pub revision: i64,
     /// The requested time, in Unix milliseconds, if the operator gave a time.
@@ -36,7 +36,7 @@ pub struct Point<'a> {
     pub lost_until: Option<i64>,
 }
 
-impl Wanted {
+impl RestoreTarget {
     /// Returns the timelines that match the operator's choice, the newest first.
     ///
     /// # Errors
@@ -69,14 +69,14 @@ impl Wanted {
     /// # Errors
     /// No timeline matches, or several could be the newest.
     pub fn current<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<&'a Timeline> {
-        only(archive, "could be the newest", &heads(&self.timelines(archive, all)?))
+        single_timeline(archive, "could be the newest", &heads(&self.timelines(archive, all)?))
     }
 
     /// Finds the timeline and the revision to restore.
     ///
     /// # Errors
     /// No timeline has the requested time or revision, or several do.
-    pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<Point<'a>> {
+    pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<RestorePoint<'a>> {
         let Some(moment) = self.moment else { return newest(self.current(archive, all)?) };
         let timelines = self.timelines(archive, all)?;
         let heads = heads(&timelines);
@@ -87,22 +87,26 @@ impl Wanted {
                 it.uploads().any(|name| name.time <= time)
                     && (is_head || it.uploads().any(|name| name.time >= time))
             }
-            Moment::Revision(revision) => has(it, revision),
+            Moment::Revision(revision) => has_revision(it, revision),
         };
         let candidates: Vec<_> = timelines.iter().copied().filter(could_have).collect();
         let candidates = if candidates.is_empty() { &heads[..1] } else { &candidates };
-        let timeline = only(archive, "have that point", candidates)?;
+        let timeline = single_timeline(archive, "have that point", candidates)?;
         match moment {
             Moment::Time(time) => at_time(archive, timeline, time),
-            Moment::Revision(revision) if has(timeline, revision) => {
-                Ok(Point { timeline, revision, millis: None, is_exact: true, lost_until: None })
-            }
+            Moment::Revision(revision) if has_revision(timeline, revision) => Ok(RestorePoint {
+                timeline,
+                revision,
+                millis: None,
+                is_exact: true,
+                lost_until: None,
+            }),
             Moment::Revision(at) => Err(not_covered(timeline, &format!("revision {at}"))),
         }
     }
 }
 
-pub(crate) fn has(timeline: &Timeline, revision: i64) -> bool {
+pub(crate) fn has_revision(timeline: &Timeline, revision: i64) -> bool {
     timeline.spans().iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision))
 }
 
@@ -125,12 +129,16 @@ fn replaces(new: &Timeline, old: &Timeline) -> bool {
     }
     // kat 0.3.0 wrote no origin marker. A restore raises the revision, and follows the last upload.
     let is_before = |name: &Name| name.time <= base.name.time;
-    base.name.to >= tip.name.to + REVISIONS_SKIPPED
+    base.name.to >= tip.name.to + RESTORE_REVISION_BUMP
         && old.entries.iter().all(|it| is_before(&it.name))
 }
 
 /// Returns the only timeline, or an error that lists all of them for the operator to choose from.
-fn only<'a>(archive: &Archive, why: &str, timelines: &[&'a Timeline]) -> Result<&'a Timeline> {
+fn single_timeline<'a>(
+    archive: &Archive,
+    why: &str,
+    timelines: &[&'a Timeline],
+) -> Result<&'a Timeline> {
     let line = |it: &&Timeline| {
         let keys = it.tip().and_then(|tip| archive.read(tip).ok()?.lineage?.keys);
         let keys = keys.map_or("an unknown number of".to_owned(), |keys| keys.to_string());
@@ -149,13 +157,13 @@ fn only<'a>(archive: &Archive, why: &str, timelines: &[&'a Timeline]) -> Result<
     Err(Fault::Usage.error(format!("several timelines {why}"), fix))
 }
 
-fn newest(timeline: &Timeline) -> Result<Point<'_>> {
+fn newest(timeline: &Timeline) -> Result<RestorePoint<'_>> {
     let (spans, tip) = (timeline.spans(), timeline.tip().map_or(0, |tip| tip.name.to));
     let damaged = |what, fix: &str| Err::<_, Error>(Fault::Damaged.error(what, fix));
     match spans.last() {
         Some(span) if span.to_revision == tip => {
             let lost_until = Some(timeline.known_revision()).filter(|known| *known > tip);
-            Ok(Point { timeline, revision: tip, millis: None, is_exact: true, lost_until })
+            Ok(RestorePoint { timeline, revision: tip, millis: None, is_exact: true, lost_until })
         }
         Some(span) => {
             let last = span.to_revision;
@@ -178,20 +186,21 @@ pub(crate) fn at_time<'a>(
     archive: &Archive,
     timeline: &'a Timeline,
     time: i64,
-) -> Result<Point<'a>> {
-    let place = times::place(times::stamps(archive, timeline, time)?, time, archive.host.millis());
+) -> Result<RestorePoint<'a>> {
+    let place =
+        times::locate_time(times::stamps(archive, timeline, time)?, time, archive.host.millis());
     let (revision, is_exact) = (place.low, place.low == place.high);
     let is_gap = !is_exact && !timeline.all(Kind::Changes).any(|it| it.name.holds(revision + 1));
     match &place.fit {
-        Fit::Ambiguous(crossings) => Err(times::ambiguous(time, &place, crossings)),
-        Fit::Inside if has(timeline, revision) && !is_gap => {
-            Ok(Point { timeline, revision, millis: Some(time), is_exact, lost_until: None })
+        TimeFit::Ambiguous(crossings) => Err(times::ambiguous(time, &place, crossings)),
+        TimeFit::Inside if has_revision(timeline, revision) && !is_gap => {
+            Ok(RestorePoint { timeline, revision, millis: Some(time), is_exact, lost_until: None })
         }
         _ => Err(not_covered(timeline, &show_time(time))),
     }
 }
 
-impl Point<'_> {
+impl RestorePoint<'_> {
     /// Returns the time of this state in Unix milliseconds, if known, for display.
     pub fn time(&self) -> Option<i64> {
         let last = self.timeline.uploads().next_back().filter(|last| last.to == self.revision);

@@ -13,15 +13,15 @@ use crate::settings::Key;
 use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The zstd level: the fastest regular one, because the archive shares the CPUs with the store.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 /// The size limit of an age header. A header has about 2 KB for a post-quantum key.
 const HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// The age keys from the archive's key file. The first key encrypts, and all keys decrypt.
-pub(crate) struct Codec(Vec<Pair>);
+pub(crate) struct Codec(Vec<KeyPair>);
 
 /// An age secret key, its public key, and the public key as text.
-type Pair = (Box<dyn Identity>, Box<dyn Recipient>, String);
+type KeyPair = (Box<dyn Identity>, Box<dyn Recipient>, String);
 
 /// Returns the text of a new key file, as `age-keygen` writes it.
 #[expect(deprecated, reason = "age opens post-quantum keys only from 1.3 on, and Debian has 1.1")]
@@ -67,7 +67,7 @@ impl Codec {
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut compress = |sink: &mut dyn Write| {
-            let mut encoder = zstd::Encoder::new(sink, LEVEL)?;
+            let mut encoder = zstd::Encoder::new(sink, ZSTD_LEVEL)?;
             encoder.include_checksum(true)?;
             fill(&mut encoder)?;
             encoder.finish().map(drop)
@@ -124,14 +124,14 @@ impl Codec {
                 Err(Fault::Key.error(what, fix))
             }
             Err(DecryptError::Io(why)) => {
-                Err(Error::inside(&why).unwrap_or_else(|| Error::damaged(name, why)))
+                Err(Error::downcast_from_io(&why).unwrap_or_else(|| Error::damaged(name, why)))
             }
             Err(_) => Err(Error::damaged(name, "its header is invalid")),
         }
     }
 }
 
-fn pair(public: impl Recipient + ToString + 'static, secret: impl Identity + 'static) -> Pair {
+fn pair(public: impl Recipient + ToString + 'static, secret: impl Identity + 'static) -> KeyPair {
     let text = public.to_string();
     (Box::new(secret), Box::new(public), text)
 }

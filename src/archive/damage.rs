@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use crate::error::{Error, Result};
 use crate::names::{Entry, Kind, Name};
 use crate::objects::Archive;
-use crate::replay::follows;
+use crate::replay::check_state_continuity;
 use crate::timeline::Timeline;
 
 /// The number of damage markers beyond which not every damaged object gets one, as after a lost
@@ -19,9 +19,9 @@ const MARKS_MAX: usize = 100;
 
 /// Marks an object as damaged in memory if the error of a read blames it, and returns that error.
 /// An error that blames no object is passed on as `Err`.
-fn take(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
+fn mark_if_blamed(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
     let Err(why) = outcome else { return Ok(None) };
-    timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage());
+    timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage_marker());
     Ok(Some(why))
 }
 
@@ -38,10 +38,10 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
 pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
     let files = timeline.all(Kind::Files).next_back().filter(|it| timeline.is_intact(it));
     let outcome = files.map_or(Ok(()), |files| archive.probe(files));
-    let (mut first, mut bases) = (take(timeline, outcome)?, intact_bases(timeline));
+    let (mut first, mut bases) = (mark_if_blamed(timeline, outcome)?, intact_bases(timeline));
     for _ in ["newest", "oldest"] {
         while let Some(base) = bases.pop() {
-            let Some(why) = take(timeline, archive.probe(&base))? else { break };
+            let Some(why) = mark_if_blamed(timeline, archive.probe(&base))? else { break };
             first.get_or_insert(why);
         }
         bases.reverse();
@@ -53,7 +53,7 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
 fn read_base(archive: &Archive, timeline: &mut Timeline, base: &Entry) -> Result<Option<Error>> {
     let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
     let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
-    take(timeline, read)
+    mark_if_blamed(timeline, read)
 }
 
 /// Returns whether a complete base can be read. If not, marks the base as damaged.
@@ -67,7 +67,7 @@ pub(crate) fn verify_base(
         return Ok(true);
     }
     // The damage may be in the base's state object.
-    timeline.marks.insert(base.name.damage());
+    timeline.marks.insert(base.name.damage_marker());
     // An error is ignored: the disk may have no space for the markers.
     record(archive, &known, timeline).ok();
     Ok(false)
@@ -90,12 +90,12 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
         let read = archive.read_each(&others, &mut |name, object| {
             let base = bases[..bases.partition_point(|base| base.name < *name)].last();
             if let Some((state, base)) = object.state.zip(base) {
-                follows(name, &state, base.name.index.max(index))?;
+                check_state_continuity(name, &state, base.name.index.max(index))?;
                 index = index.max(name.index);
             }
             Ok(ControlFlow::Continue(()))
         });
-        let Some(why) = take(timeline, read)? else { return Ok(first) };
+        let Some(why) = mark_if_blamed(timeline, read)? else { return Ok(first) };
         index = why.object.as_ref().map_or(index, |name| name.index.max(index));
         let damaged = others.iter().position(|it| Some(&it.name) == why.object.as_deref());
         others.drain(..=damaged.unwrap_or(others.len() - 1));

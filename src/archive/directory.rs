@@ -12,15 +12,15 @@ use parking_lot::Mutex;
 use tempfile::TempPath;
 
 use crate::error::{Error, Result};
-use crate::names::{Entry, Kind, Name, number_of};
-use crate::room::Guarded;
-use crate::storage::{Skip, Storage, Upload};
-use kat_core::engine::pinned::{self, Bookmark, Pin, Resolved};
+use crate::names::{Entry, Kind, Name, parse_timeline_name};
+use crate::room::SpaceLimitedFile;
+use crate::storage::{SkipAhead, Storage, Upload};
+use kat_core::engine::pinned::{self, DirectoryBookmark, Pin, PinnedPath};
 use kat_core::engine::synced::sync_directory;
 use kat_proto::paths::unless_missing;
 
 /// The name prefix of a file that is still being written.
-const PARTIAL: &str = ".partial-";
+const PARTIAL_PREFIX: &str = ".partial-";
 /// The time without a change after which a partial file counts as left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 /// The bytes written between two fsyncs of a file, so that the raft log's fsyncs do not wait for a
@@ -31,16 +31,16 @@ pub(crate) struct Directory {
     path: PathBuf,
     /// The disk space, in bytes, that new objects must leave free.
     reserve: Arc<AtomicU64>,
-    bookmark: Bookmark,
+    bookmark: DirectoryBookmark,
     /// The newest object that was seen or written, by which a remounted archive is recognised.
     newest: Mutex<Option<PathBuf>>,
 }
 
-struct Partial<'a> {
-    file: Guarded,
+struct PartialFile<'a> {
+    file: SpaceLimitedFile,
     temporary: TempPath,
     /// Dropped after `temporary`, whose path leads through it.
-    _timeline: Resolved,
+    _timeline: PinnedPath,
     archive: &'a Directory,
     path: PathBuf,
     /// Whether another member's object with the same name is equivalent, so a collision is no
@@ -66,11 +66,16 @@ fn cannot_read(name: &Name, why: &io::Error) -> Error {
 
 impl Directory {
     pub(crate) fn new(path: PathBuf, reserve: Arc<AtomicU64>) -> Directory {
-        Directory { path, reserve, bookmark: Bookmark::default(), newest: Mutex::default() }
+        Directory {
+            path,
+            reserve,
+            bookmark: DirectoryBookmark::default(),
+            newest: Mutex::default(),
+        }
     }
 
     /// Pins the archive's directory. Fails if its path now names a different directory.
-    fn enter(&self) -> io::Result<Option<Pin>> {
+    fn pin_directory(&self) -> io::Result<Option<Pin>> {
         let newest = self.newest.lock().clone();
         self.bookmark.check(&self.path, || newest.is_some_and(|object| object.exists()))
     }
@@ -78,11 +83,11 @@ impl Directory {
     /// Visits the files of all timelines. There may be a million, so they are not collected.
     fn visit(&self, mut visit: impl FnMut(&str, DirEntry) -> Result<()>) -> Result<()> {
         let failed = |why| self.failed("list", &why);
-        let _pin = self.enter().map_err(failed)?;
+        let _pin = self.pin_directory().map_err(failed)?;
         for timeline in children(&self.path).map_err(failed)? {
             let timeline = timeline.map_err(failed)?;
             let name = timeline.file_name().to_string_lossy().into_owned();
-            if number_of(&name).is_some() {
+            if parse_timeline_name(&name).is_some() {
                 for file in children(&timeline.path()).map_err(failed)? {
                     let file = file.map_err(failed)?;
                     visit(&format!("{name}/{}", file.file_name().display()), file)?;
@@ -92,29 +97,32 @@ impl Directory {
         Ok(())
     }
 
-    fn begin(&self, name: &Name) -> io::Result<Partial<'_>> {
+    fn begin(&self, name: &Name) -> io::Result<PartialFile<'_>> {
         let directory = self.path.join(&*name.timeline);
         if !directory.exists() {
-            let _pin = self.enter()?;
+            let _pin = self.pin_directory()?;
             pinned::create_dir_all(&directory)?;
             sync_directory(&self.path)?;
             // The parent may belong to another user.
             self.path.parent().map(sync_directory);
         }
-        let _pin = self.enter()?;
+        let _pin = self.pin_directory()?;
         let timeline = pinned::inside(&directory)?;
-        let created = tempfile::Builder::new().prefix(PARTIAL).tempfile_in(&*timeline);
+        let created = tempfile::Builder::new().prefix(PARTIAL_PREFIX).tempfile_in(&*timeline);
         let (file, temporary) = created.map_err(|why| timeline.explain(why))?.into_parts();
-        let file = Guarded::new(file, self.reserve.load(Ordering::Relaxed));
+        let file = SpaceLimitedFile::new(file, self.reserve.load(Ordering::Relaxed));
         let path = self.path.join(name.to_string());
         let (archive, is_shared) = (self, name.kind > Kind::State || name.is_damage);
-        Ok(Partial { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
+        Ok(PartialFile { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
     }
 
     fn failed(&self, action: &str, why: &io::Error) -> Error {
         let mut error =
             Error::io(format_args!("{action} the archive {}", self.path.display()), why);
-        if why.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<pinned::Changed>) {
+        if why
+            .get_ref()
+            .is_some_and(<dyn std::error::Error + Send + Sync>::is::<pinned::DirectoryChanged>)
+        {
             error.fix = "check its mount; to use the directory that is there now, restart".into();
         }
         error
@@ -122,7 +130,7 @@ impl Directory {
 }
 
 impl Storage for Directory {
-    fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>> {
+    fn list(&self, _: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         self.visit(|name, file| {
             let Some(name) = Name::parse(name) else { return Ok(()) };
@@ -169,11 +177,11 @@ impl Storage for Directory {
 
     /// Deletes objects, and also the partial files that crashes have left.
     fn delete(&self, names: &[Name]) -> Result<()> {
-        let _pin = self.enter().map_err(|why| self.failed("delete from", &why))?;
+        let _pin = self.pin_directory().map_err(|why| self.failed("delete from", &why))?;
         let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
         let mut partial = Vec::new();
         let note = |name: &str, file| {
-            partial.extend(name.contains(PARTIAL).then_some(file));
+            partial.extend(name.contains(PARTIAL_PREFIX).then_some(file));
             Ok(())
         };
         self.visit(note).ok();
@@ -195,7 +203,7 @@ impl Storage for Directory {
     }
 }
 
-impl Write for Partial<'_> {
+impl Write for PartialFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (before, written) = (self.bytes, self.file.write(bytes)?);
         self.bytes += written as u64;
@@ -210,9 +218,9 @@ impl Write for Partial<'_> {
     }
 }
 
-impl Upload for Partial<'_> {
+impl Upload for PartialFile<'_> {
     fn finish(self: Box<Self>) -> Result<u64> {
-        let Partial { file, temporary, _timeline, archive, path, is_shared, mut bytes } = *self;
+        let PartialFile { file, temporary, _timeline, archive, path, is_shared, mut bytes } = *self;
         let publish = || {
             file.file.sync_all()?;
             match temporary.persist_noclobber(&*pinned::resolve(&path)?) {

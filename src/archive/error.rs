@@ -5,7 +5,7 @@ use std::{fmt, io};
 use serde::{Deserialize, Serialize};
 
 use crate::names::Name;
-use kat_core::store::Postponed;
+use kat_core::store::SnapshotPostponed;
 use kat_proto::report::{Kind, Report};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,15 +62,16 @@ impl Error {
             PermissionDenied | ReadOnlyFilesystem => (Fault::Denied, "correct the permissions"),
             _ => (Fault::Io, "check the path and its disk"),
         };
-        if Postponed::causes(why) {
+        if SnapshotPostponed::causes(why) {
             let fix = "wait a minute for the next attempt, or free space on that disk";
             let error = Fault::Full.error(format!("a base is postponed: {why}"), fix);
             return Error { is_postponed: true, ..error };
         }
-        Error::inside(why).unwrap_or_else(|| fault.error(format!("cannot {action}: {why}"), fix))
+        Error::downcast_from_io(why)
+            .unwrap_or_else(|| fault.error(format!("cannot {action}: {why}"), fix))
     }
 
-    pub(crate) fn inside(why: &io::Error) -> Option<Error> {
+    pub(crate) fn downcast_from_io(why: &io::Error) -> Option<Error> {
         why.get_ref()?.downcast_ref::<Error>().cloned()
     }
 
@@ -81,7 +82,7 @@ impl Error {
     }
 
     /// Records `name` as the unreadable object, if the fault is damage or a wrong key.
-    pub(crate) fn of(self, name: &Name) -> Error {
+    pub(crate) fn blame_object(self, name: &Name) -> Error {
         let is_own = matches!(self.fault, Fault::Damaged | Fault::Key);
         Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }

@@ -13,7 +13,10 @@ use crate::codec::Codec;
 use crate::kubernetes::{Metadata, resource};
 use crate::names::{Kind, Name, timeline_name};
 use crate::objects::{Archive, decode};
-use crate::{Moment, Past, Reach, Scratch, Settings, Wanted, credentials, history, verify};
+use crate::{
+    HistoryReader, ListingDepth, Moment, RestoreTarget, Scratch, Settings, credentials, history,
+    verify,
+};
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Accounts, Lease, Object, Revision, Row, State};
 use kat_proto::mvccpb::KeyValue;
@@ -66,9 +69,10 @@ fn restore(object: Object) {
     archive.write(changes(), object).expect("the disk works");
     let scratch = Scratch { directory: folder.path().to_owned(), reserve: 0 };
     for moment in [None, Some(Moment::Time(1500))] {
-        verify::alone(&archive, &Wanted { moment, timeline: None }, &scratch, false).ok();
+        verify::alone(&archive, &RestoreTarget { moment, timeline: None }, &scratch, false).ok();
     }
-    let past = Past::of_archive(archive, (None, Reach::All), scratch).expect("it has a timeline");
+    let past = HistoryReader::of_archive(archive, (None, ListingDepth::All), scratch)
+        .expect("it has a timeline");
     let arguments = history::Arguments { prefix: true, diff: true, limit: 9, ..Default::default() };
     history::history(&past, &arguments).ok();
 }

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use similar::TextDiff;
 
 use crate::error::{Fault, Result};
-use crate::listing::Reach;
+use crate::listing::ListingDepth;
 use crate::moment::Moment;
-use crate::past::{Past, range_of};
-use crate::times::Fit;
+use crate::past::{HistoryReader, range_of};
+use crate::times::TimeFit;
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::mvccpb::KeyValue;
@@ -21,7 +21,7 @@ use kat_proto::units::size;
 
 pub const QUERY: &str = "history";
 /// The time limit of a history search. The report then says at which revision it stopped.
-const SEARCH_FOR: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS_MAX: usize = 10_000;
 /// The limits of diffs: keys per revision, bytes per value, and bytes in the whole report.
 const DIFF_KEYS_MAX: usize = 20;
@@ -79,11 +79,11 @@ pub struct Diff {
 
 impl Arguments {
     /// Returns how far back the query's first listing of the archive must reach.
-    pub fn reach(&self) -> Reach {
+    pub fn reach(&self) -> ListingDepth {
         match self.since.or(self.until) {
-            Some(Moment::Time(time)) => Reach::Time(time - 1),
-            Some(Moment::Revision(revision)) => Reach::Revision(revision),
-            None => Reach::Revision(i64::MAX),
+            Some(Moment::Time(time)) => ListingDepth::Time(time - 1),
+            Some(Moment::Revision(revision)) => ListingDepth::Revision(revision),
+            None => ListingDepth::Revision(i64::MAX),
         }
     }
 }
@@ -92,7 +92,7 @@ impl Arguments {
 ///
 /// # Errors
 /// The archive cannot be read.
-pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
+pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
     let Arguments { key, prefix, since, until, client, diff, limit } = arguments;
     if key.is_empty() && !prefix {
         return Err(
@@ -105,15 +105,15 @@ pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
     let mut bound = |moment: Option<Moment>, shift: i64| match moment {
         None => Ok((0, i64::MAX)),
         Some(Moment::Revision(revision)) => Ok((revision, revision)),
-        Some(Moment::Time(time)) => past.place(time - shift).map(|place| {
-            if matches!(place.fit, Fit::Ambiguous(_)) {
+        Some(Moment::Time(time)) => past.locate_time(time - shift).map(|place| {
+            if matches!(place.fit, TimeFit::Ambiguous(_)) {
                 let (low, high) = (place.low, place.high);
                 let note = format!(
                     "A clock was wrong: the time may be any revision from {low} to {high}."
                 );
                 report.notes.push(note);
             }
-            (place.low + shift, if place.fit == Fit::After { i64::MAX } else { place.high })
+            (place.low + shift, if place.fit == TimeFit::After { i64::MAX } else { place.high })
         }),
     };
     let ((first, _), (_, last)) = (bound(*since, 1)?, bound(*until, 0)?);
@@ -121,7 +121,7 @@ pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
         let row = (!revision.keys.is_empty()).then(|| row(&revision));
         let row = row.filter(|row| client.as_deref().is_none_or(|client| is_by(row, client)));
         let is_full = report.rows.len() >= (*limit).clamp(1, ROWS_MAX) || bytes > DIFFS_BYTES_MAX;
-        if is_full && row.is_some() || began.elapsed() > SEARCH_FOR {
+        if is_full && row.is_some() || began.elapsed() > SEARCH_TIMEOUT {
             report.more_until = Some(revision.revision);
             return ControlFlow::Break(());
         }
@@ -142,12 +142,14 @@ pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
     Ok(report)
 }
 
-fn notes(past: &Past, report: &Report, gaps: &[(i64, i64)]) -> Vec<String> {
+fn notes(past: &HistoryReader, report: &Report, gaps: &[(i64, i64)]) -> Vec<String> {
     let gap = |(from, to): &(i64, i64)| match from {
         2 => format!("The changes up to revision {to} are not kept."),
         _ => format!("The changes of revisions {from} to {to} are not kept."),
     };
-    let lack = past.lack().map(|why| format!("{why}: this is what the store still has."));
+    let lack = past
+        .missing_archive_reason()
+        .map(|why| format!("{why}: this is what the store still has."));
     let mut notes: Vec<_> = lack.iter().cloned().chain(gaps.iter().take(10).map(gap)).collect();
     if lack.is_none() && report.rows.iter().any(|row| row.millis.is_none()) {
         let unknown = "Time and author are unknown before the archive began, during a migration, \
@@ -253,7 +255,7 @@ impl Value {
 /// Adds a diff to each row, by finding each key's previous value. Changes that are not shown may
 /// lie between the rows.
 fn add_diffs(
-    past: &Past,
+    past: &HistoryReader,
     range: &KeyRange,
     rows: &mut [Row],
     shown: &[Vec<(Bytes, Value)>],

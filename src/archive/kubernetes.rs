@@ -24,7 +24,7 @@ const POD_CONTROLLERS: [(&str, &str); 5] = [
     ("v1", "Node"),
 ];
 /// The labels of the endpoints that Kubernetes derives from other objects.
-const DERIVED: [(&str, &str); 3] = [
+const DERIVED_ENDPOINT_LABELS: [(&str, &str); 3] = [
     ("endpointslice.kubernetes.io/managed-by", "endpointslice-controller.k8s.io"),
     ("endpointslice.kubernetes.io/managed-by", "endpointslicemirroring-controller.k8s.io"),
     ("endpoints.kubernetes.io/managed-by", "endpoint-controller"),
@@ -172,7 +172,7 @@ pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
     match resource {
         "events" => true,
         "endpointslices" | "services/endpoints" => {
-            labels.iter().any(|(name, value)| DERIVED.contains(&(name, value)))
+            labels.iter().any(|(name, value)| DERIVED_ENDPOINT_LABELS.contains(&(name, value)))
         }
         "pods" => {
             owners.iter().filter(|it| it.controller).any(|it| match (&*it.api_version, &*it.kind) {

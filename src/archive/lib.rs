@@ -71,18 +71,26 @@ pub mod undo;
 pub mod verify;
 mod writer;
 
-pub use choice::{Point, Wanted};
+pub use choice::{RestorePoint, RestoreTarget};
 pub use codec::new_key;
 pub use error::{Error, Fault};
 pub use host::{Host, Work};
-pub use listing::Reach;
+pub use listing::ListingDepth;
 pub use moment::{Moment, now_millis, short_time, show_time};
 pub use names::{Entry, Name};
 pub use objects::Archive;
-pub use past::{Listed, Open, Past};
-pub use restore::{Restored, files, restore};
+pub use past::{ArchiveListing, HistoryReader, ListArchive};
+pub use restore::{RestoreSummary, files, restore};
 pub use room::Scratch;
 pub use settings::{Credentials, Key, Location, Settings, VARIABLES};
-pub use storage::{Role, Skip, Storage, Upload};
-pub use timeline::{Check, ClockStep, Span, Summary, Timeline};
-pub use writer::{Files, Writer};
+pub use storage::{Role, SkipAhead, Storage, Upload};
+pub use timeline::{ClockStep, Span, Summary, Timeline, VerificationResult};
+pub use writer::{CertificateFiles, Writer};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    ArchiveListing as Listed, CertificateFiles as Files, HistoryReader as Past,
+    ListArchive as Open, ListingDepth as Reach, RestorePoint as Point, RestoreSummary as Restored,
+    RestoreTarget as Wanted, SkipAhead as Skip, VerificationResult as Check,
+};

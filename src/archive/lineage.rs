@@ -15,12 +15,12 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{Error, Fault, Result};
-use crate::listing::Reach;
-use crate::names::{Entry, Kind, Name, number_of, timeline_name};
+use crate::listing::ListingDepth;
+use crate::names::{Entry, Kind, Name, parse_timeline_name, timeline_name};
 use crate::objects::Archive;
 use crate::past::{all_keys, scan_store};
 use crate::replay::Replay;
-use crate::restore::REVISIONS_SKIPPED;
+use crate::restore::RESTORE_REVISION_BUMP;
 use crate::room::Scratch;
 use crate::settings::Key;
 use crate::timeline::Timeline;
@@ -31,11 +31,11 @@ use kat_proto::kat::archive::Lineage;
 use kat_proto::mvccpb::KeyValue;
 
 /// How many of the latest revisions have a checksum in an object's lineage.
-const CHECKSUMS: i64 = 4;
+const CHECKSUMMED_REVISIONS: i64 = 4;
 
 /// The reason why a member must begin a new timeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Break {
+pub(crate) enum NewTimelineReason {
     Forced,
     /// Another cluster has written to the member's timeline.
     Forked,
@@ -76,7 +76,7 @@ fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
         let hash = puts.fold(Sha256::new(), |hash, put| hash.chain_update(put.kv.encode_to_vec()));
         Some((revision, u64::from_be_bytes(*hash.finalize().first_chunk()?)))
     };
-    ((last - CHECKSUMS + 1).max(1)..=last).filter_map(checksum).collect()
+    ((last - CHECKSUMMED_REVISIONS + 1).max(1)..=last).filter_map(checksum).collect()
 }
 
 /// Compares a member that has applied all committed entries with the lineage of an object.
@@ -91,7 +91,7 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
     let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
     let (is_older, has_others) =
         (replica.reader().revision() < revision, archived.checksums.iter().any(differs));
-    let is_raised = replica.reader().compact_revision() >= revision + REVISIONS_SKIPPED;
+    let is_raised = replica.reader().compact_revision() >= revision + RESTORE_REVISION_BUMP;
     // Unless `run` matches, this may be another cluster with the same flags, or a restore.
     let is_unproven = match (history(&own.history), history(&archived.history)) {
         (None, None) => is_raised,
@@ -148,7 +148,7 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
         let lineage = match reader.read(&Entry { name: name.clone(), bytes }) {
             Ok(object) => object.lineage.unwrap_or_default(),
             Err(why) if why.fault == Fault::Damaged => {
-                timeline.marks.insert(name.damage());
+                timeline.marks.insert(name.damage_marker());
                 continue;
             }
             Err(why) => return Err(why),
@@ -177,11 +177,11 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
 pub(crate) fn choose(
     archive: &Archive,
     replica: &Replica,
-    (all, cause): (&[Timeline], Option<Break>),
+    (all, cause): (&[Timeline], Option<NewTimelineReason>),
     scratch: &Scratch,
 ) -> Result<Timeline> {
     let (mut kin, mut locked) = (Vec::new(), None);
-    for timeline in all.iter().filter(|_| cause != Some(Break::Forked)) {
+    for timeline in all.iter().filter(|_| cause != Some(NewTimelineReason::Forked)) {
         let mut timeline = timeline.clone();
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
         match relation_to(archive, replica, &mut timeline) {
@@ -205,8 +205,10 @@ pub(crate) fn choose(
         (None, Some((Relation::Same, own)), _) => return Ok(own.clone()),
         // A later timeline with another key may be the member's own.
         (_, Some(_), _) if locked.is_some() => return Err(locked.expect("it is set")),
-        (Some(Break::Forked), ..) => (None, "another cluster has written to the last one"),
-        (Some(Break::Forced), Some((_, old)), _) => {
+        (Some(NewTimelineReason::Forked), ..) => {
+            (None, "another cluster has written to the last one")
+        }
+        (Some(NewTimelineReason::Forced), Some((_, old)), _) => {
             (Some(old), "the member has forced a new cluster")
         }
         (_, Some((Relation::Continues(how), old)), _) => (Some(old), *how),
@@ -221,7 +223,8 @@ pub(crate) fn choose(
             (parent, _) => (parent, "it was restored"),
         },
     };
-    let last = all.iter().filter_map(|it| number_of(&it.name)).map(|(number, _)| number).max();
+    let last =
+        all.iter().filter_map(|it| parse_timeline_name(&it.name)).map(|(number, _)| number).max();
     let mut own = Timeline::new(next_name(replica, last.unwrap_or(0) + 1));
     let end = parent.and_then(Timeline::tip).map_or(1, |tip| tip.name.to);
     own.marks.insert(archive.name(
@@ -281,7 +284,7 @@ fn restored_from<'a>(
             Ok(is_found)
         }
     };
-    for timeline in archive.list(Reach::Revision(last.mod_revision))?.iter().rev() {
+    for timeline in archive.list(ListingDepth::Revision(last.mod_revision))?.iter().rev() {
         match has_write(timeline) {
             Ok(true) => return Ok(all.iter().find(|it| it.name == timeline.name)),
             Err(why @ Error { fault: Fault::Unreachable | Fault::Interrupted, .. }) => {

@@ -13,7 +13,7 @@ use crate::timeline::Timeline;
 
 /// How far back a listing of the archive must include the objects with changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum ListingDepth {
     All,
     Revision(i64),
     Time(i64),
@@ -25,7 +25,7 @@ impl Archive {
     /// # Errors
     /// An error of the directory or the bucket.
     pub fn timelines(&self) -> Result<Vec<Timeline>> {
-        self.list(Reach::All)
+        self.list(ListingDepth::All)
     }
 
     /// Lists the timelines, the oldest first. May omit changes that are older than `reach`, and
@@ -33,14 +33,14 @@ impl Archive {
     ///
     /// # Errors
     /// An error of the directory or the bucket.
-    pub fn list(&self, reach: Reach) -> Result<Vec<Timeline>> {
+    pub fn list(&self, reach: ListingDepth) -> Result<Vec<Timeline>> {
         let (mut bases, mut floors) = (Vec::new(), BTreeMap::<Arc<str>, i64>::new());
         let mut skip = |page: &[Entry]| {
             let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_mark());
             bases.extend(names.filter(|name| name.kind == Kind::Base).cloned());
             let (first, last) = (&page.first()?.name, &page.last()?.name);
             let Name { timeline, from, to, .. } = last;
-            if reach == Reach::All || last.kind != Kind::Changes || last.is_mark() {
+            if reach == ListingDepth::All || last.kind != Kind::Changes || last.is_mark() {
                 return None;
             }
             bases.retain(|base| base.timeline == *timeline);
@@ -64,11 +64,11 @@ impl Archive {
 }
 
 /// Counts the bases up to and including the last one that is certainly older than `reach`.
-fn needed_bases(bases: &[Name], reach: Reach) -> usize {
+fn needed_bases(bases: &[Name], reach: ListingDepth) -> usize {
     match reach {
-        Reach::All => 0,
-        Reach::Revision(revision) => bases.partition_point(|base| base.to < revision),
-        Reach::Time(time) => {
+        ListingDepth::All => 0,
+        ListingDepth::Revision(revision) => bases.partition_point(|base| base.to < revision),
+        ListingDepth::Time(time) => {
             let before = &bases[..bases.iter().take_while(|base| base.time < time).count()];
             // If a later base has an earlier time, that time is from a wrong clock.
             (1..).zip(before).max_by_key(|(_, base)| base.time).map_or(0, |(count, _)| count)
@@ -85,7 +85,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::storage::{Skip, Storage, Upload};
+    use crate::storage::{SkipAhead, Storage, Upload};
     use crate::timeline::tests::timeline;
     use crate::{Error, Settings};
 
@@ -93,7 +93,7 @@ mod tests {
     struct Pages(BTreeMap<String, Entry>, AtomicUsize);
 
     impl Storage for Pages {
-        fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+        fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
             let (mut all, mut after) = (Vec::new(), String::new());
             loop {
                 self.1.fetch_add(1, Ordering::Relaxed);
@@ -137,9 +137,9 @@ mod tests {
         let mut archive = Archive::open(&settings, <_>::default()).unwrap();
         archive.storage = pages.clone();
         for (reach, first, pages_max) in [
-            (Reach::All, 50, 110),
-            (Reach::Revision(i64::MAX), 950, 16),
-            (Reach::Time(940), 900, 21),
+            (ListingDepth::All, 50, 110),
+            (ListingDepth::Revision(i64::MAX), 950, 16),
+            (ListingDepth::Time(940), 900, 21),
         ] {
             let spans = archive.list(reach).unwrap()[0].spans();
             let spans: Vec<_> = spans.iter().map(|it| (it.from_revision, it.to_revision)).collect();

@@ -15,10 +15,10 @@ pub enum Moment {
 
 /// How far timestamps may go backwards between revisions, in milliseconds. A write gets its
 /// timestamp before its revision.
-pub(crate) const TOLERANCE_MILLIS: i64 = 5000;
+pub(crate) const CLOCK_TOLERANCE_MILLIS: i64 = 5000;
 
-const FORMS: &str = "write 14:02:00, \"2026-12-26 14:02:00\", 2026-12-26T14:02:00Z, or 2h for \
-                     two hours ago";
+const TIME_FORMATS_HINT: &str = "write 14:02:00, \"2026-12-26 14:02:00\", 2026-12-26T14:02:00Z, or \
+                     2h for two hours ago";
 
 impl Moment {
     /// Reads a revision, an age, or a time, which is local unless it has an offset.
@@ -41,7 +41,8 @@ impl Moment {
         if let Ok(time) = with_offset.parse::<Timestamp>() {
             return Ok(Moment::Time(time.as_millisecond()));
         }
-        let local = local(text, now).ok_or_else(|| format!("this is no time: {FORMS}"))?;
+        let local =
+            local(text, now).ok_or_else(|| format!("this is no time: {TIME_FORMATS_HINT}"))?;
         let zoned = now.time_zone().to_ambiguous_zoned_datetime(local).unambiguous().ok().ok_or(
             "this local time is ambiguous or does not exist, because the clocks changed then: add \
              the offset, as in 2026-10-25T02:30:00+02:00",

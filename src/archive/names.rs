@@ -21,8 +21,8 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-const TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
-const DAMAGED: &str = "damaged-";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
+const DAMAGED_PREFIX: &str = "damaged-";
 /// The upper bound of a revision. As in the store, it leaves room to add to one without overflow.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
@@ -89,8 +89,10 @@ impl Entry {
 impl Name {
     /// Parses an object's name. Returns `None` for any file that is not an archive object.
     pub fn parse(text: &str) -> Option<Name> {
-        let (timeline, file) = text.split_once('/').filter(|(it, _)| number_of(it).is_some())?;
-        let (is_damage, file) = (file.starts_with(DAMAGED), file.trim_start_matches(DAMAGED));
+        let (timeline, file) =
+            text.split_once('/').filter(|(it, _)| parse_timeline_name(it).is_some())?;
+        let (is_damage, file) =
+            (file.starts_with(DAMAGED_PREFIX), file.trim_start_matches(DAMAGED_PREFIX));
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
         let (kind, _) = KINDS.into_iter().find(|(_, name)| *name == word)?;
@@ -99,8 +101,10 @@ impl Name {
         let from = if kind == Kind::Changes { Some(revision()?) } else { None };
         let to = revision()?;
         let (from, index) = (from.unwrap_or(to + 1), parts.next()?.parse().ok()?);
-        let time =
-            DateTime::strptime(TIME, parts.next()?).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?;
+        let time = DateTime::strptime(TIME_FORMAT, parts.next()?)
+            .ok()?
+            .to_zoned_datetime(TimeZone::UTC)
+            .ok()?;
         let (time, is_encrypted) = (time.timestamp().as_millisecond(), text.ends_with(".age"));
         let timeline = timeline.into();
         let name = Name { timeline, to, index, time, kind, from, is_encrypted, is_damage };
@@ -113,7 +117,7 @@ impl Name {
 
     /// Returns the name of this object's damage marker. A base and its state object share one
     /// marker.
-    pub(crate) fn damage(&self) -> Name {
+    pub(crate) fn damage_marker(&self) -> Name {
         let kind = if self.kind == Kind::State { Kind::Base } else { self.kind };
         Name { kind, is_damage: true, ..self.clone() }
     }
@@ -131,12 +135,12 @@ impl Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Name { timeline, to, index, kind, from, .. } = self;
-        let damaged = if self.is_damage { DAMAGED } else { "" };
+        let damaged = if self.is_damage { DAMAGED_PREFIX } else { "" };
         write!(f, "{timeline}/{damaged}{}-", KINDS[*kind as usize].1)?;
         if *kind == Kind::Changes {
             write!(f, "{from:012}-")?;
         }
-        let time = Timestamp::from_millisecond(self.time).unwrap_or_default().strftime(TIME);
+        let time = Timestamp::from_millisecond(self.time).unwrap_or_default().strftime(TIME_FORMAT);
         let database = if *kind == Kind::Base { ".db" } else { "" };
         let age = if self.is_encrypted { ".age" } else { "" };
         write!(f, "{to:012}-{index}-{time}{database}.zst{age}")
@@ -149,7 +153,7 @@ pub(crate) fn timeline_name(number: u32, cluster: u64, history: u32) -> Arc<str>
 }
 
 /// Parses a timeline's name into its number and its cluster ID.
-pub(crate) fn number_of(timeline: &str) -> Option<(u32, u64)> {
+pub(crate) fn parse_timeline_name(timeline: &str) -> Option<(u32, u64)> {
     let mut parts = timeline.split('-');
     let number = parts.next()?.parse().ok().filter(|number| *number < u32::MAX)?;
     let cluster = u64::from_str_radix(parts.next()?, 16).ok()?;
@@ -168,7 +172,7 @@ mod tests {
         let name = of(changes).unwrap();
         assert_eq!((name.from, name.to, name.index, name.time % 1000), (2, 9, 14, 120));
         assert!(of("base-000000000009-14-20261226T140735.000Z.db.zst").is_some());
-        assert_eq!(of(&format!("damaged-{changes}")), Some(name.damage()));
+        assert_eq!(of(&format!("damaged-{changes}")), Some(name.damage_marker()));
         let others =
             [format!("{changes}.part"), format!("._{changes}"), changes.replace("02-", "11-")];
         assert!(others.iter().all(|other| of(other).is_none()));

@@ -24,7 +24,7 @@ use kat_proto::mvccpb::KeyValue;
 /// How many revisions before a namespace's deletion are searched for deletions of its objects.
 const RECENT_REVISIONS: i64 = 5000;
 /// The most levels of owner references that are followed, since owners may form a cycle.
-const DEPTH_MAX: usize = 16;
+const OWNER_DEPTH_MAX: usize = 16;
 
 /// Pods, and the resources that create pods. `controllers` are replication controllers.
 const WORKLOADS: [&str; 8] = [
@@ -38,9 +38,9 @@ const WORKLOADS: [&str; 8] = [
     "controllers",
 ];
 /// Resources whose objects are often adopted by a newer owner, and rarely own other objects.
-const ADOPTED: [&str; 3] = ["secrets", "configmaps", "persistentvolumeclaims"];
+const ADOPTED_RESOURCES: [&str; 3] = ["secrets", "configmaps", "persistentvolumeclaims"];
 /// Resources for which an object that a controller recreates is as good as the old one.
-const REPLACEABLE: [&str; 3] = ["replicasets", "controllerrevisions", "leases"];
+const REPLACEABLE_RESOURCES: [&str; 3] = ["replicasets", "controllerrevisions", "leases"];
 
 /// Advice for the operator, by the resource whose objects an undo restores.
 const NOTES: [(&str, &str); 3] = [
@@ -58,16 +58,17 @@ const NOTES: [(&str, &str); 3] = [
 ];
 const NOTE: &str = "Only objects return. The data of deleted volumes, load balancers and other \
                     resources outside the cluster do not.";
-const RESTART: &str = "After the undo, restart the kube-controller-manager: its garbage collector \
-                       remembers the owners as deleted, and may delete their objects later.";
+const RESTART_NOTE: &str = "After the undo, restart the kube-controller-manager: its garbage \
+                       collector remembers the owners as deleted, and may delete their objects \
+                       later.";
 
 /// The objects that a namespace must have after its undo.
-pub struct Expected {
+pub struct ExpectedObjects {
     namespace: String,
     objects: Keys,
 }
 
-impl Expected {
+impl ExpectedObjects {
     /// Returns the keys of the expected objects that the store lacks now, each with the reason.
     pub fn lost(&self, reader: &Reader) -> BTreeMap<String, String> {
         let lost = |old: &KeyValue| Some((key_text(&old.key), self.loss(old, reader)?.to_owned()));
@@ -91,14 +92,14 @@ impl Expected {
         };
         let is_fine = is_same(old, &now)
             || !is_readable && is_updated()
-            || REPLACEABLE.contains(&resource)
+            || REPLACEABLE_RESOURCES.contains(&resource)
             || resource == "configmaps" && old.key.ends_with(b"/kube-root-ca.crt");
         if is_terminating(&now) { Some("terminating") } else { (!is_fine).then_some("replaced") }
     }
 }
 
 impl Planner<'_> {
-    pub(crate) fn namespace(&mut self, name: &str, to: Option<Moment>) -> Result<Expected> {
+    pub(crate) fn namespace(&mut self, name: &str, to: Option<Moment>) -> Result<ExpectedObjects> {
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if name.is_empty() || !name.chars().all(is_plain) {
             return Err(Fault::Usage.error("this is no name of a namespace", "use a-z, 0-9 and -"));
@@ -127,9 +128,11 @@ impl Planner<'_> {
             *report.resources.entry(resource.to_owned()).or_default() += 1;
         }
         let notes = NOTES.iter().filter(|(resource, _)| report.resources.contains_key(*resource));
-        report.notes.extend(notes.map(|(_, note)| *note).chain([NOTE, RESTART]).map(str::to_owned));
+        report
+            .notes
+            .extend(notes.map(|(_, note)| *note).chain([NOTE, RESTART_NOTE]).map(str::to_owned));
         objects.retain(|_, kv| kv.lease == 0);
-        Ok(Expected { namespace: name.to_owned(), objects })
+        Ok(ExpectedObjects { namespace: name.to_owned(), objects })
     }
 
     /// Returns the last revision up to `last` that deleted the namespace's own key.
@@ -165,7 +168,7 @@ impl Planner<'_> {
     /// own.
     fn leave_to_controllers(&mut self, objects: &mut Keys, name: &str) {
         let (mut left, mut dependents) = (BTreeSet::new(), Vec::new());
-        for _ in 0..DEPTH_MAX {
+        for _ in 0..OWNER_DEPTH_MAX {
             let count = objects.len();
             objects.retain(|key, kv| {
                 let Metadata { uid, owners, .. } = Metadata::read(&kv.value).unwrap_or_default();
@@ -241,7 +244,7 @@ fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
     for (at, kv) in objects.values().enumerate() {
         let resource = resource(&kv.key, namespace).unwrap_or_default();
         let metadata = Metadata::read(&kv.value);
-        places.push((stage(resource, metadata.is_some()), kv.create_revision, 0));
+        places.push((restore_rank(resource, metadata.is_some()), kv.create_revision, 0));
         if let Some(metadata) = metadata {
             by_uid.insert(metadata.uid, at);
             owners.extend(metadata.owners.into_iter().map(|owner| (at, owner)));
@@ -258,7 +261,7 @@ fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
         by_uid.get(uid).or(found.map(|(_, at)| at)).copied()
     };
     let edges: Vec<_> = owners.iter().filter_map(|(at, owner)| Some((*at, find(owner)?))).collect();
-    for (object, owner) in (0..DEPTH_MAX).flat_map(|_| &edges) {
+    for (object, owner) in (0..OWNER_DEPTH_MAX).flat_map(|_| &edges) {
         let (stage, revision, depth) = places[*owner];
         places[*object] = places[*object].max((stage, revision, depth + 1));
     }
@@ -269,10 +272,10 @@ fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
 
 /// Returns an object's rank in the restore order, unless an owner delays it: data, custom
 /// resources, workloads, then encrypted objects, which any of those may own. The namespace is last.
-fn stage(resource: &str, is_readable: bool) -> u8 {
+fn restore_rank(resource: &str, is_readable: bool) -> u8 {
     match is_readable {
         _ if resource == "namespaces" => 5,
-        false if ADOPTED.contains(&resource) => 4,
+        false if ADOPTED_RESOURCES.contains(&resource) => 4,
         false => 3,
         true if WORKLOADS.contains(&resource) => 2,
         true => u8::from(resource.contains('.')),

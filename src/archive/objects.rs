@@ -17,15 +17,15 @@ use crate::codec::Codec;
 use crate::directory::Directory;
 use crate::error::{Error, Fault, Result};
 use crate::host::Host;
-use crate::names::{Entry, Kind, Name, REVISION_MAX, number_of};
+use crate::names::{Entry, Kind, Name, REVISION_MAX, parse_timeline_name};
 use crate::settings::{Key, Location, Settings};
 use crate::storage::{Role, Storage};
 use crate::timeline::Timeline;
 use kat_core::replica::SystemClock;
 use kat_proto::kat::archive::Object;
-use kat_wire::net::chunked::Chunked;
+use kat_wire::net::chunked::ChunkedWriter;
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// The size limit of an object other than a base, before compression.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 256 << 20;
 /// The most revisions, keys, leases and users in one object, in total. Each takes about 100 bytes
@@ -97,7 +97,7 @@ impl Archive {
     /// Tells whether a directory holds an archive.
     pub fn is_in(directory: &Path) -> bool {
         let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        entries.any(|entry| number_of(&entry.file_name().to_string_lossy()).is_some())
+        entries.any(|entry| parse_timeline_name(&entry.file_name().to_string_lossy()).is_some())
     }
 
     /// Returns whether the archive has any object. This is fast even for a large archive.
@@ -120,8 +120,8 @@ impl Archive {
     pub(crate) fn probe(&self, entry: &Entry) -> Result<()> {
         let (codec, name) = (Codec::of(&self.settings.key)?, &entry.name);
         let head = Entry { bytes: entry.bytes.min(HEAD_BYTES), ..entry.clone() };
-        let head = self.storage.read_all(&[&head]).map_err(|why| why.of(name))?.concat();
-        codec.decode(name, Box::new(&head[..])).map(drop).map_err(|why| why.of(name))
+        let head = self.storage.read_all(&[&head]).map_err(|why| why.blame_object(name))?.concat();
+        codec.decode(name, Box::new(&head[..])).map(drop).map_err(|why| why.blame_object(name))
     }
 
     /// Returns a fingerprint of the keys that the key file has now.
@@ -150,7 +150,8 @@ impl Archive {
     }
 
     pub(crate) fn write(&self, name: Name, object: Object) -> Result<Entry> {
-        let bytes = Object { format: FORMAT, name: name.to_string(), ..object }.encode_to_vec();
+        let bytes =
+            Object { format: FORMAT_VERSION, name: name.to_string(), ..object }.encode_to_vec();
         self.upload(name, &mut |sink| sink.write_all(&bytes))
     }
 
@@ -162,7 +163,7 @@ impl Archive {
     ) -> Result<(Entry, Bytes)> {
         let mut hash = Bytes::new();
         let entry = self.upload(name, &mut |sink| {
-            hash = self.hashed(sink, fill)?;
+            hash = self.write_with_hash(sink, fill)?;
             Ok(())
         })?;
         Ok((entry, hash))
@@ -170,13 +171,13 @@ impl Archive {
 
     /// Writes the output of `fill` to `sink`, and appends its SHA-256 as in an etcd snapshot.
     /// Returns the hash.
-    pub(crate) fn hashed(
+    pub(crate) fn write_with_hash(
         &self,
         sink: &mut dyn Write,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<Bytes> {
         let mut hash = Sha256::new();
-        let mut chunks = Chunked::new(256 << 10, |chunk| {
+        let mut chunks = ChunkedWriter::new(256 << 10, |chunk| {
             self.check_stop()?;
             hash.update(&chunk);
             sink.write_all(&chunk)
@@ -223,7 +224,9 @@ impl Archive {
             let count = entries.iter().take(BATCH_OBJECTS).take_while(fits).count();
             let (batch, rest) = entries.split_at(count.max(1));
             if batch[0].bytes > 2 * OBJECT_BYTES_MAX {
-                return Err(Error::damaged(&batch[0].name, "it is too large").of(&batch[0].name));
+                return Err(
+                    Error::damaged(&batch[0].name, "it is too large").blame_object(&batch[0].name)
+                );
             }
             let mut fetched = match self.storage.read_all(batch) {
                 // One object of the batch is gone, but may not be needed: fetch them one by one.
@@ -236,7 +239,9 @@ impl Archive {
                 let object = fetched.next().map_or_else(alone, Ok);
                 let object = object.and_then(|bytes| decode(&codec, &entry.name, &bytes));
                 self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
-                if visit(&entry.name, object.map_err(|why| why.of(&entry.name))?)?.is_break() {
+                if visit(&entry.name, object.map_err(|why| why.blame_object(&entry.name))?)?
+                    .is_break()
+                {
                     return Ok(());
                 }
             }
@@ -254,7 +259,7 @@ impl Archive {
         sink: &mut dyn Write,
     ) -> Result<()> {
         let codec = Codec::of(&self.settings.key)?;
-        self.copy_base(&codec, base, state, sink).map_err(|why| why.of(&base.name))
+        self.copy_base(&codec, base, state, sink).map_err(|why| why.blame_object(&base.name))
     }
 
     fn copy_base(
@@ -264,7 +269,7 @@ impl Archive {
         state: &Object,
         sink: &mut dyn Write,
     ) -> Result<()> {
-        let source = Counted(self.storage.open(base)?, &self.progress[1]);
+        let source = CountingReader(self.storage.open(base)?, &self.progress[1]);
         let mut source = codec.decode(&base.name, Box::new(source))?;
         let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
         loop {
@@ -272,7 +277,11 @@ impl Archive {
             let count = source.read(&mut buffer).map_err(|why| unreadable(&base.name, &why))?;
             if count == 0 {
                 let is_named = tail == state.base_sha256;
-                return if is_named { Ok(()) } else { Err(Error::damaged(&base.name, SWAPPED)) };
+                return if is_named {
+                    Ok(())
+                } else {
+                    Err(Error::damaged(&base.name, SWAPPED_OBJECT_TEXT))
+                };
             }
             sink.write_all(&buffer[..count]).map_err(|why| Error::io("copy a base", &why))?;
             tail.extend_from_slice(&buffer[count.saturating_sub(HASH_BYTES)..count]);
@@ -281,12 +290,12 @@ impl Archive {
     }
 }
 
-const SWAPPED: &str = "it has the content of another object";
+const SWAPPED_OBJECT_TEXT: &str = "it has the content of another object";
 
 pub(crate) fn unreadable(name: &Name, why: &io::Error) -> Error {
     match why.raw_os_error() {
         Some(_) => Error::io(format_args!("read {name}"), why),
-        None => Error::inside(why).unwrap_or_else(|| Error::damaged(name, why)),
+        None => Error::downcast_from_io(why).unwrap_or_else(|| Error::damaged(name, why)),
     }
 }
 
@@ -306,12 +315,12 @@ pub(crate) fn parse(name: &Name, plain: Bytes) -> Result<Object> {
         return Err(Error::damaged(name, "it is too large"));
     }
     let object = Object::decode(plain).map_err(|why| Error::damaged(name, why))?;
-    if object.format > FORMAT {
+    if object.format > FORMAT_VERSION {
         let what = format!("a newer release of kat wrote the object {name}");
         return Err(Fault::Usage.error(what, "use that release"));
     }
     if object.name != name.to_string() {
-        return Err(Error::damaged(name, SWAPPED));
+        return Err(Error::damaged(name, SWAPPED_OBJECT_TEXT));
     }
     let revisions = &object.revisions;
     let mut keys = revisions.iter().flat_map(|it| &it.keys);
@@ -346,9 +355,9 @@ fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
     count
 }
 
-struct Counted<'a>(Box<dyn Read + 'a>, &'a AtomicU64);
+struct CountingReader<'a>(Box<dyn Read + 'a>, &'a AtomicU64);
 
-impl Read for Counted<'_> {
+impl Read for CountingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.0.read(buffer)?;
         self.1.fetch_add(count as u64, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! [`Past`]: the earlier revisions and states of a cluster, from its archive and from a member.
+//! [`HistoryReader`]: the earlier revisions and states of a cluster, from its archive and from a
+//! member.
 //!
 //! The member's store is read first, and the archive is listed only for what the member lacks.
 
@@ -10,16 +11,16 @@ use std::rc::Rc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::choice::{Wanted, has};
+use crate::choice::{RestoreTarget, has_revision};
 use crate::error::{Error, Fault, Result};
-use crate::listing::Reach;
-use crate::moment::{Moment, TOLERANCE_MILLIS, now_millis, show_time};
+use crate::listing::ListingDepth;
+use crate::moment::{CLOCK_TOLERANCE_MILLIS, Moment, now_millis, show_time};
 use crate::names::{Entry, Kind};
 use crate::objects::Archive;
-use crate::replay::{Head, ROW_KEY_BYTES, Replay};
+use crate::replay::{KeyAndLease, ROW_KEY_BYTES, Replay};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
-use crate::times::{self, Fit, Place, Stamp};
+use crate::times::{self, RevisionEstimate, Stamp, TimeFit};
 use kat_core::budget;
 use kat_core::replica::Replica;
 use kat_core::store::{KeyRange, Reader, parse_key_text};
@@ -33,26 +34,26 @@ use kat_proto::units::size;
 /// The memory limit, in bytes, for the keys and values of one past state. An undo holds two states.
 const STATE_BYTES_MAX: usize = 512 << 20;
 /// The initial number of revisions per read when the store's history is walked backwards.
-const WINDOW: i64 = 64;
+const WINDOW_REVISIONS: i64 = 64;
 
 pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
 /// A callback that gets a revision, and an upper bound on its time in Unix milliseconds, if known.
 pub(crate) type Visit<'a> = dyn FnMut(Revision, Option<i64>) -> ControlFlow<()> + 'a;
 
-/// A function that lists the archive back to a `Reach`. If its second argument is false, the
+/// A function that lists the archive back to a `ListingDepth`. If its second argument is false, the
 /// listing is optional, and fails unless the archive answers soon.
-pub type Open = Box<dyn Fn(Reach, bool) -> Result<Listed>>;
+pub type ListArchive = Box<dyn Fn(ListingDepth, bool) -> Result<ArchiveListing>>;
 
 /// An archive with a listing of its timelines, and the cluster's own timeline among them.
-pub struct Listed {
+pub struct ArchiveListing {
     pub archive: Archive,
     pub own: Timeline,
     pub others: Vec<Timeline>,
 }
 
-pub struct Past {
-    open: Option<Open>,
-    listed: RefCell<Option<Rc<Listed>>>,
+pub struct HistoryReader {
+    open: Option<ListArchive>,
+    listed: RefCell<Option<Rc<ArchiveListing>>>,
     /// The archive's error, if the query continues without the archive.
     problem: RefCell<Option<Error>>,
     /// Whether the query skips an archive that does not answer, even if revisions are then missing.
@@ -103,16 +104,16 @@ pub(crate) fn scan_store(
     }
 }
 
-impl Past {
+impl HistoryReader {
     /// Creates a reader of a member's past revisions. `open` lists the archive, if there is one.
     pub fn new(
         replica: Option<Replica>,
-        open: Option<Open>,
+        open: Option<ListArchive>,
         scratch: Scratch,
         stop: CancellationToken,
-    ) -> Past {
+    ) -> HistoryReader {
         let (listed, problem, is_impatient) = Default::default();
-        Past { open, listed, problem, is_impatient, replica, scratch, stop }
+        HistoryReader { open, listed, problem, is_impatient, replica, scratch, stop }
     }
 
     /// Creates a reader of an archive without its cluster, and lists the archive back to `reach`.
@@ -121,15 +122,16 @@ impl Past {
     /// The archive cannot be listed, or the timeline is ambiguous.
     pub fn of_archive(
         archive: Archive,
-        (timeline, reach): (Option<String>, Reach),
+        (timeline, reach): (Option<String>, ListingDepth),
         scratch: Scratch,
-    ) -> Result<Past> {
+    ) -> Result<HistoryReader> {
         let open = move |reach, _| {
             let (others, timeline) = (archive.list(reach)?, timeline.clone());
-            let own = Wanted { moment: None, timeline }.current(&archive, &others)?.clone();
-            Ok(Listed { archive: archive.clone(), own, others })
+            let own = RestoreTarget { moment: None, timeline }.current(&archive, &others)?.clone();
+            Ok(ArchiveListing { archive: archive.clone(), own, others })
         };
-        let past = Past::new(None, Some(Box::new(open)), scratch, CancellationToken::new());
+        let past =
+            HistoryReader::new(None, Some(Box::new(open)), scratch, CancellationToken::new());
         past.list(reach, true)?;
         Ok(past)
     }
@@ -140,7 +142,7 @@ impl Past {
     }
 
     /// Returns why the query ran without an archive, if it did.
-    pub(crate) fn lack(&self) -> Option<String> {
+    pub(crate) fn missing_archive_reason(&self) -> Option<String> {
         let problem = self.problem.borrow();
         let problem = problem.as_ref().map(|why| format!("The archive cannot be read ({why})"));
         problem.or(self.open.is_none().then(|| "There is no archive".to_owned()))
@@ -152,7 +154,7 @@ impl Past {
 
     /// Returns a listing that goes back to `reach`. Returns `None` if there is no archive, or if it
     /// does not answer and `is_needed` is false.
-    fn list(&self, reach: Reach, is_needed: bool) -> Result<Option<Rc<Listed>>> {
+    fn list(&self, reach: ListingDepth, is_needed: bool) -> Result<Option<Rc<ArchiveListing>>> {
         let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
         let Some(open) =
             self.open.as_ref().filter(|_| is_needed || self.problem.borrow().is_none())
@@ -163,19 +165,19 @@ impl Past {
         let reach = match (known.as_ref().map(|it| (&it.own, it.own.listed_after)), reach) {
             (None, _) => reach,
             // The member may have dropped revisions that were uploaded after the listing.
-            (Some((own, _)), Reach::Revision(at))
+            (Some((own, _)), ListingDepth::Revision(at))
                 if at > own.known_revision() && self.replica.is_some() =>
             {
                 reach
             }
             (Some((_, None | Some(0))), _) => return Ok(known),
-            (Some((_, Some(after))), Reach::Revision(at)) if at > after => return Ok(known),
-            (Some((own, _)), Reach::Time(time))
+            (Some((_, Some(after))), ListingDepth::Revision(at)) if at > after => return Ok(known),
+            (Some((own, _)), ListingDepth::Time(time))
                 if own.uploads().next().is_some_and(|first| first.time < time) =>
             {
                 return Ok(known);
             }
-            _ => Reach::All,
+            _ => ListingDepth::All,
         };
         let listed = self.tolerate(open(reach, is_needed || known.is_some()), is_needed)?;
         self.listed.borrow_mut().clone_from(&listed.map(Rc::new));
@@ -220,7 +222,7 @@ impl Past {
             let preferred =
                 if wants_times { stored.max(timed.unwrap_or(i64::MAX)) } else { stored };
             let listed = match next < preferred {
-                true => self.list(Reach::Revision(next), next < stored)?,
+                true => self.list(ListingDepth::Revision(next), next < stored)?,
                 false => None,
             };
             let own = listed.as_ref().map(|it| &it.own);
@@ -239,7 +241,8 @@ impl Past {
                         visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
                     // Damage that is already marked counts as a gap, as it does in the status.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
-                    let known = blamed.filter(|name| listed.own.marks.contains(&name.damage()));
+                    let known =
+                        blamed.filter(|name| listed.own.marks.contains(&name.damage_marker()));
                     let read =
                         if known.is_some() { None } else { self.tolerate(read, next < stored)? };
                     bad.extend(known.map(|name| *name));
@@ -275,7 +278,7 @@ impl Past {
         visit: &mut Visit<'_>,
     ) -> Result<ControlFlow<()>> {
         let replica = self.replica.as_ref().expect("only a member has revisions in a store");
-        let (journal, reader, mut window) = (replica.journal(), replica.reader(), WINDOW);
+        let (journal, reader, mut window) = (replica.journal(), replica.reader(), WINDOW_REVISIONS);
         'windows: while *last >= first {
             let from = first.max(*last - window + 1);
             let (mut found, mut next) = (Vec::new(), from);
@@ -295,7 +298,11 @@ impl Past {
             }
             // Adapt the window, so that a quiet range needs few reads, and a busy one little
             // memory.
-            window = if found.len() < 16 { (2 * window).min(WINDOW << 10) } else { WINDOW };
+            window = if found.len() < 16 {
+                (2 * window).min(WINDOW_REVISIONS << 10)
+            } else {
+                WINDOW_REVISIONS
+            };
             for revision in found.into_iter().rev() {
                 let time = Some(revision.millis).filter(|millis| *millis != 0);
                 if visit(revision, time).is_break() {
@@ -308,17 +315,20 @@ impl Past {
     }
 
     /// Finds the revisions that may have been current at `time`, from the archive and the member.
-    pub(crate) fn place(&self, time: i64) -> Result<Place> {
+    pub(crate) fn locate_time(&self, time: i64) -> Result<RevisionEstimate> {
         let times = self.replica.iter().flat_map(|it| it.journal().times());
         let mut stamps: Vec<_> = times.map(|(at, millis)| Stamp::of_write(at, millis)).collect();
         let is_needed = !stamps.iter().any(|it| it.millis() <= time);
-        let listed = self.list(Reach::Time(time), is_needed)?;
+        let listed = self.list(ListingDepth::Time(time), is_needed)?;
         let read = listed.as_ref().map(|it| times::stamps(&it.archive, &it.own, time));
         stamps.extend(self.tolerate(read.transpose(), is_needed)?.flatten().into_iter().flatten());
         let now = listed.map_or_else(now_millis, |it| it.archive.host.millis());
-        let mut place = times::place(stamps, time, now);
-        if place.fit == Fit::After && self.replica.is_some() && time <= now + TOLERANCE_MILLIS {
-            place.fit = Fit::Inside;
+        let mut place = times::locate_time(stamps, time, now);
+        if place.fit == TimeFit::After
+            && self.replica.is_some()
+            && time <= now + CLOCK_TOLERANCE_MILLIS
+        {
+            place.fit = TimeFit::Inside;
             place.high = self.newest();
         }
         Ok(place)
@@ -334,7 +344,7 @@ impl Past {
         if self.open.is_none() {
             return Err(Fault::NotCovered.error("without an archive, revisions have no times", fix));
         }
-        let (place, shown) = (self.place(time)?, show_time(time));
+        let (place, shown) = (self.locate_time(time)?, show_time(time));
         let (next, is_exact) = (place.low + 1, place.low == place.high);
         let has_next = || {
             let gaps =
@@ -342,27 +352,27 @@ impl Past {
             gaps.map(|gaps| gaps.is_empty())
         };
         let what = match &place.fit {
-            Fit::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
-            Fit::Ambiguous(crossings) => return Err(times::ambiguous(time, &place, crossings)),
-            Fit::After => {
+            TimeFit::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
+            TimeFit::Ambiguous(crossings) => return Err(times::ambiguous(time, &place, crossings)),
+            TimeFit::After => {
                 let what = format!("{shown} is in the future, by the clock of the member");
                 return Err(Fault::Usage.error(what, format!("check the time zone, or {fix}")));
             }
-            Fit::Inside => format!("{shown} is in a gap of the archive"),
-            Fit::Before => format!("{shown} is before the timeline of this cluster"),
+            TimeFit::Inside => format!("{shown} is in a gap of the archive"),
+            TimeFit::Before => format!("{shown} is before the timeline of this cluster"),
         };
         Err(Fault::NotCovered.error(what, "choose another time; see kat-agent archive status"))
     }
 
     /// Extends a `NotCovered` error with the name of another timeline that has the moment, if any.
-    pub(crate) fn refer(&self, moment: Moment, why: Error) -> Error {
+    pub(crate) fn suggest_other_timeline(&self, moment: Moment, why: Error) -> Error {
         let has_it = |it: &&Timeline| match moment {
-            Moment::Revision(revision) => has(it, revision),
+            Moment::Revision(revision) => has_revision(it, revision),
             Moment::Time(time) => {
                 it.spans().iter().any(|it| (it.from_millis..=it.to_millis).contains(&time))
             }
         };
-        let listed = (why.fault == Fault::NotCovered).then(|| self.list(Reach::All, false));
+        let listed = (why.fault == Fault::NotCovered).then(|| self.list(ListingDepth::All, false));
         let Some(Ok(Some(listed))) = listed else { return why };
         let mut others = listed.others.iter().filter(|it| it.name != listed.own.name);
         let Some(other) = others.rfind(has_it) else { return why };
@@ -385,29 +395,29 @@ impl Past {
     ) -> Result<Keys> {
         let is_wanted = |key: &[u8]| range.holds(key) && is_wanted(key);
         if let Some(replica) = &self.replica {
-            let mut state = Collected::default();
+            let mut state = CollectedKeys::default();
             let mut take =
                 |kv: KeyValue| if is_wanted(&kv.key) { state.take(&kv) } else { self.check_stop() };
             if scan_store(replica.reader(), range, revision, &mut take)? {
                 return Ok(state.keys);
             }
         }
-        let mut listed = self.list(Reach::Revision(revision), true)?;
-        if listed.as_ref().is_some_and(|it| !has(&it.own, revision)) {
+        let mut listed = self.list(ListingDepth::Revision(revision), true)?;
+        if listed.as_ref().is_some_and(|it| !has_revision(&it.own, revision)) {
             // The listing may begin at a base that was never completed.
-            listed = self.list(Reach::All, true)?;
+            listed = self.list(ListingDepth::All, true)?;
         }
-        let Some(Listed { archive, own: timeline, .. }) = listed.as_deref() else {
-            let lack = self.lack().unwrap_or_default().to_lowercase();
+        let Some(ArchiveListing { archive, own: timeline, .. }) = listed.as_deref() else {
+            let lack = self.missing_archive_reason().unwrap_or_default().to_lowercase();
             let what = format!("revision {revision} is compacted, and {lack}");
             return Err(
                 Fault::NotCovered.error(what, "restore a snapshot; an archive would keep it")
             );
         };
-        let mut state = Collected::default();
+        let mut state = CollectedKeys::default();
         let mut replay = Replay::begin(archive, timeline, (revision, i64::MAX), &self.scratch)?;
         replay.scan_base(&mut |bucket, key, value| {
-            if bucket == b"key" && is_wanted(&Head::decode(value)?.key) {
+            if bucket == b"key" && is_wanted(&KeyAndLease::decode(value)?.key) {
                 let kv = KeyValue::decode(value)?;
                 let version = if key.len() > ROW_KEY_BYTES { 0 } else { kv.version };
                 state.take(&KeyValue { version, ..kv })?;
@@ -424,7 +434,7 @@ impl Past {
     pub(crate) fn values<T>(&self, names: &BTreeMap<Bytes, T>, revision: i64) -> Result<Keys> {
         let Some(range) = span(names) else { return Ok(Keys::new()) };
         if let Some(replica) = &self.replica {
-            let mut state = Collected::default();
+            let mut state = CollectedKeys::default();
             let get = |key: &Bytes| {
                 let request =
                     RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
@@ -475,12 +485,12 @@ fn visit_objects(
 
 /// The key-values of a past state, collected in memory up to a size limit.
 #[derive(Default)]
-struct Collected {
+struct CollectedKeys {
     keys: Keys,
     bytes: usize,
 }
 
-impl Collected {
+impl CollectedKeys {
     fn take(&mut self, kv: &KeyValue) -> Result<()> {
         let weight = |kv: &KeyValue| 200 + kv.key.len() + kv.value.len();
         self.bytes -= self.keys.remove(&kv.key).as_ref().map_or(0, weight);

@@ -35,12 +35,12 @@ pub(crate) struct Replay<'a> {
     /// False if the listing may lack changes of leases and users. Such changes are then not
     /// applied.
     has_all: bool,
-    pub(crate) held: Held,
+    pub(crate) held: LeasesAndAuth,
 }
 
 /// The leases and users that a replay has accumulated so far.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct LeasesAndAuth {
     index: u64,
     pub(crate) leases: BTreeMap<i64, i64>,
     /// The TTL, in seconds, of each lease that was seen, including leases that have ended.
@@ -76,7 +76,7 @@ impl<'a> Replay<'a> {
         let state = archive.read(state)?;
         let mut file = scratch.file()?;
         archive.read_base(base, &state, &mut file)?;
-        let mut held = Held::default();
+        let mut held = LeasesAndAuth::default();
         held.apply(&base.name, state.state.unwrap_or_default())?;
         let (file, has_all) = (scratch.close(file)?, timeline.listed_after.is_none());
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
@@ -102,7 +102,7 @@ impl<'a> Replay<'a> {
     ) -> Result<()> {
         let (mut reached, last, until) = (self.base.name.to, self.revision, self.until);
         let (held, has_all) = (&mut self.held, self.has_all);
-        let mut seen = Seen::of(reached, &self.changes);
+        let mut seen = OverlapChecksums::of(reached, &self.changes);
         self.archive.read_each(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
             // An object that does not continue from `reached` is covered by a later object.
@@ -126,16 +126,16 @@ impl<'a> Replay<'a> {
 
 /// The checksums of the revisions after a base, kept if objects overlap. Two members of a cluster
 /// write equal revisions, but a cluster and its copy do not.
-struct Seen {
+struct OverlapChecksums {
     base: i64,
     sums: Option<Vec<u64>>,
     hasher: RandomState,
 }
 
-impl Seen {
-    fn of(base: i64, changes: &[&Entry]) -> Seen {
+impl OverlapChecksums {
+    fn of(base: i64, changes: &[&Entry]) -> OverlapChecksums {
         let overlaps = changes.windows(2).any(|pair| pair[1].name.from <= pair[0].name.to);
-        Seen { base, sums: overlaps.then(Vec::new), hasher: RandomState::new() }
+        OverlapChecksums { base, sums: overlaps.then(Vec::new), hasher: RandomState::new() }
     }
 
     fn check(&mut self, name: &Name, revisions: &[Revision]) -> Result<()> {
@@ -148,7 +148,7 @@ impl Seen {
                 let what =
                     format!("two clusters have written revision {revision} of this timeline");
                 let fix = format!("choose a later timeline, or --revision {}", revision - 1);
-                return Err(Fault::Damaged.error(what, fix).of(name));
+                return Err(Fault::Damaged.error(what, fix).blame_object(name));
             }
         }
         Ok(())
@@ -156,17 +156,17 @@ impl Seen {
 }
 
 /// Checks that an object's lease and user changes need no state later than the raft index `index`.
-pub(crate) fn follows(name: &Name, state: &State, index: u64) -> Result<()> {
+pub(crate) fn check_state_continuity(name: &Name, state: &State, index: u64) -> Result<()> {
     if state.since <= index {
         return Ok(());
     }
     let what = format!("the object with the index {} before {name} is missing", state.since);
-    Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision").of(name))
+    Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision").blame_object(name))
 }
 
-impl Held {
+impl LeasesAndAuth {
     fn apply(&mut self, name: &Name, state: State) -> Result<()> {
-        follows(name, &state, self.index)?;
+        check_state_continuity(name, &state, self.index)?;
         if state.since == 0 {
             self.leases.clear();
         }
@@ -185,7 +185,7 @@ impl Held {
 
 /// The fields of a `KeyValue` that a replay needs to track live keys: the key and the lease.
 #[derive(prost::Message)]
-pub(crate) struct Head {
+pub(crate) struct KeyAndLease {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
     #[prost(int64, tag = "6")]

@@ -11,11 +11,11 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, Write};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::choice::Point;
+use crate::choice::RestorePoint;
 use crate::error::{Error, Result};
 use crate::names::Kind;
 use crate::objects::Archive;
-use crate::replay::{Head, Held, ROW_KEY_BYTES, Replay};
+use crate::replay::{KeyAndLease, LeasesAndAuth, ROW_KEY_BYTES, Replay};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
@@ -23,15 +23,15 @@ use kat_proto::kat::archive::{Lease, Row};
 
 /// How far a restore raises the revision above the highest archived one. Clients may have seen
 /// later writes that were lost.
-pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 /// The TTL, in seconds, for a lease that began and ended while no member could record it.
-const TTL_UNKNOWN: i64 = 60;
+const FALLBACK_TTL_SECONDS: i64 = 60;
 /// The size limit of the bbolt buckets that a restore copies unchanged from the base.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Restored {
+pub struct RestoreSummary {
     pub timeline: String,
     pub revision: i64,
     pub revision_after: i64,
@@ -51,14 +51,14 @@ pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
 
 /// Tracks the latest row of each live key during a restore, by a hash of the key.
 #[derive(Default)]
-struct Live {
+struct LiveKeys {
     hashers: [RandomState; 2],
     /// For each key's hash, the ordinal of its latest row, and its lease ID.
     keys: HashMap<[u64; 2], (usize, i64)>,
     rows: usize,
 }
 
-impl Live {
+impl LiveKeys {
     fn take(&mut self, key: &[u8], lease: i64, is_deletion: bool) {
         let hash = self.hashers.each_ref().map(|hasher| hasher.hash_one(key));
         // An earlier restore has left a row without a key.
@@ -80,13 +80,13 @@ type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 pub fn restore(
     archive: &Archive,
     all: &[Timeline],
-    point: Point<'_>,
+    point: RestorePoint<'_>,
     scratch: &Scratch,
     sink: &mut dyn Write,
-) -> Result<Restored> {
+) -> Result<RestoreSummary> {
     let until = point.millis.unwrap_or(i64::MAX);
     let mut replay = Replay::begin(archive, point.timeline, (point.revision, until), scratch)?;
-    let mut live = Live::default();
+    let mut live = LiveKeys::default();
     let mut buckets = read_base(&replay, &mut live)?;
     let mut spool = scratch.file()?;
     replay.apply_changes(&mut |revision| {
@@ -104,8 +104,8 @@ pub fn restore(
     })?;
     let (spool, keys) = (scratch.close(spool)?, live.keys.len());
     let highest = all.iter().map(Timeline::known_revision).max();
-    let revision_after = highest.unwrap_or(0).max(point.revision) + REVISIONS_SKIPPED;
-    let is_live = complete(&mut buckets, live, &replay.held, revision_after);
+    let revision_after = highest.unwrap_or(0).max(point.revision) + RESTORE_REVISION_BUMP;
+    let is_live = add_leases_and_auth(&mut buckets, live, &replay.held, revision_after);
     let fill = |file: &mut bolt::Writer<'_>| {
         buckets.iter().try_for_each(|(name, rows)| {
             file.bucket(name, |file| {
@@ -116,15 +116,15 @@ pub fn restore(
             })
         })
     };
-    let written = archive.hashed(sink, &mut |sink| bolt::write(fill, |_| sink).map(drop));
+    let written = archive.write_with_hash(sink, &mut |sink| bolt::write(fill, |_| sink).map(drop));
     written.map_err(|why| Error::io("write the snapshot", &why))?;
     let (timeline, revision) = (point.timeline.name.to_string(), point.revision);
     let [leases, users] = [&b"lease"[..], b"authUsers"].map(|name| buckets[name].len());
-    Ok(Restored { timeline, revision, revision_after, keys, leases, users })
+    Ok(RestoreSummary { timeline, revision, revision_after, keys, leases, users })
 }
 
 /// Adds the base's keys to `live`, and returns the bbolt buckets that a restore copies unchanged.
-fn read_base(replay: &Replay<'_>, live: &mut Live) -> Result<BTreeMap<Vec<u8>, Bucket>> {
+fn read_base(replay: &Replay<'_>, live: &mut LiveKeys) -> Result<BTreeMap<Vec<u8>, Bucket>> {
     let copied = ["cluster", "members", "members_removed", "meta"];
     let mut buckets = BTreeMap::from(copied.map(|name| (name.as_bytes().to_vec(), Bucket::new())));
     let (last, mut bytes) = (row_key(replay.base.name.to, u64::MAX), 0);
@@ -133,7 +133,7 @@ fn read_base(replay: &Replay<'_>, live: &mut Live) -> Result<BTreeMap<Vec<u8>, B
         if bucket == b"key" {
             let place = key.first_chunk().filter(|place| previous < **place && **place <= last);
             previous = *place.ok_or_else(|| io::Error::other("it has an invalid revision"))?;
-            let Head { key: name, lease } = Head::decode(value)?;
+            let KeyAndLease { key: name, lease } = KeyAndLease::decode(value)?;
             live.take(&name, lease, key.len() > ROW_KEY_BYTES);
         } else if let Some(rows) = buckets.get_mut(bucket) {
             bytes += key.len() + value.len();
@@ -148,17 +148,17 @@ fn read_base(replay: &Replay<'_>, live: &mut Live) -> Result<BTreeMap<Vec<u8>, B
 }
 
 /// Adds leases, users and the raised revision to `buckets`. Returns, per row, whether it is live.
-fn complete(
+fn add_leases_and_auth(
     buckets: &mut BTreeMap<Vec<u8>, Bucket>,
-    live: Live,
-    held: &Held,
+    live: LiveKeys,
+    held: &LeasesAndAuth,
     raised: i64,
 ) -> Vec<bool> {
     let (mut is_live, mut leases) = (vec![false; live.rows], held.leases.clone());
     live.keys.into_values().for_each(|(row, lease)| {
         is_live[row] = true;
         // A key whose lease is missing would never expire.
-        leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(TTL_UNKNOWN));
+        leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(FALLBACK_TTL_SECONDS));
     });
     leases.remove(&0);
     // Our `Lease` is etcd's message without the remaining TTL, so each lease gets its full TTL.

@@ -59,7 +59,7 @@ pub(crate) fn before(timeline: &Timeline, base: &Entry) -> Vec<Name> {
     let older = timeline.entries.iter().take_while(|entry| *entry < base);
     let older = older.filter(|entry| Some(*entry) != files && Some(&entry.name) != check);
     let marks = timeline.marks.iter().filter(|mark| mark.is_damage && **mark < base.name);
-    let marks = marks.filter(|mark| files.is_none_or(|files| **mark != files.name.damage()));
+    let marks = marks.filter(|mark| files.is_none_or(|files| **mark != files.name.damage_marker()));
     let mut names: Vec<_> = older.map(|entry| &entry.name).chain(marks).cloned().collect();
     names.sort_by_key(|name| (name.is_damage, name.kind));
     names

@@ -9,7 +9,7 @@ use kat_core::engine::{Space, free_bytes};
 use kat_proto::units::size;
 
 /// The bytes written to a file between two checks of the disk's free space.
-const CHECK_BYTES: u64 = 4 << 20;
+const SPACE_CHECK_BYTES: u64 = 4 << 20;
 
 /// The directory for the archive's unnamed temporary files, and the space they must leave free.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Scratch {
 }
 
 /// A file whose writes fail once the free space of its disk is below a reserve.
-pub(crate) struct Guarded {
+pub(crate) struct SpaceLimitedFile {
     pub(crate) file: File,
     reserve: u64,
     unchecked: u64,
@@ -46,12 +46,12 @@ impl Scratch {
         free_bytes(&self.directory) >= self.reserve.saturating_add(bytes)
     }
 
-    pub(crate) fn file(&self) -> Result<BufWriter<Guarded>> {
+    pub(crate) fn file(&self) -> Result<BufWriter<SpaceLimitedFile>> {
         let file = tempfile::tempfile_in(&self.directory).map_err(|why| self.failed(&why))?;
-        Ok(BufWriter::with_capacity(256 << 10, Guarded::new(file, self.reserve)))
+        Ok(BufWriter::with_capacity(256 << 10, SpaceLimitedFile::new(file, self.reserve)))
     }
 
-    pub(crate) fn close(&self, file: BufWriter<Guarded>) -> Result<File> {
+    pub(crate) fn close(&self, file: BufWriter<SpaceLimitedFile>) -> Result<File> {
         file.into_inner().map(|it| it.file).map_err(|why| self.failed(why.error()))
     }
 
@@ -60,15 +60,15 @@ impl Scratch {
     }
 }
 
-impl Guarded {
-    pub(crate) fn new(file: File, reserve: u64) -> Guarded {
-        Guarded { file, reserve, unchecked: CHECK_BYTES }
+impl SpaceLimitedFile {
+    pub(crate) fn new(file: File, reserve: u64) -> SpaceLimitedFile {
+        SpaceLimitedFile { file, reserve, unchecked: SPACE_CHECK_BYTES }
     }
 }
 
-impl Write for Guarded {
+impl Write for SpaceLimitedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.unchecked >= CHECK_BYTES {
+        if self.unchecked >= SPACE_CHECK_BYTES {
             if Space::of(&self.file).is_ok_and(|space| space.free < self.reserve) {
                 let reserve = size(self.reserve);
                 let what = format!("the last {reserve} of the disk are kept for the store");

@@ -16,10 +16,10 @@ use crate::host::Host;
 use crate::names::{Kind, Name};
 use crate::timeline::Timeline;
 
-/// The age of a base at which the next one is due. `AFTER_BYTES_MIN` is the least volume of changes
-/// that makes one due earlier.
-const EVERY: Duration = Duration::from_secs(6 * 3600);
-const AFTER_BYTES_MIN: u64 = 64 << 20;
+/// The age of a base at which the next one is due. `CHANGED_BYTES_MIN` is the least volume of
+/// changes that makes one due earlier.
+const BASE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const CHANGED_BYTES_MIN: u64 = 64 << 20;
 /// The most that correct clocks differ, in milliseconds. A join refuses a greater skew.
 const SKEW_MILLIS: i64 = 60_000;
 /// The longest delay before a failed base upload is retried.
@@ -27,7 +27,7 @@ const FAILED_PAUSE_MAX: Duration = Duration::from_secs(1800);
 /// The delay before retrying a base upload that was aborted because the store was nearly full.
 const POSTPONED_PAUSE: Duration = Duration::from_secs(60);
 /// The initial backoff between bases that turn out unreadable. It doubles with each such base.
-const WASTED_PAUSE: Duration = Duration::from_secs(30);
+const UNREADABLE_BASE_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Schedule {
@@ -75,7 +75,7 @@ impl Schedule {
     }
 
     /// Returns whether a base upload should start now, and if so records the start.
-    pub(crate) fn begins(
+    pub(crate) fn should_begin_base(
         &mut self,
         own: &Timeline,
         host: &(dyn Host + 'static),
@@ -83,11 +83,11 @@ impl Schedule {
     ) -> bool {
         let is_due = self.newest.as_ref().is_none_or(|(base, millis, uptime)| {
             let by_day = Duration::from_millis(host.millis().abs_diff(*millis));
-            let is_old = by_day.max(host.now().saturating_sub(*uptime)) > EVERY;
+            let is_old = by_day.max(host.now().saturating_sub(*uptime)) > BASE_INTERVAL;
             is_old && own.tip().is_some_and(|tip| tip.name.index > base.index)
                 || own.all(Kind::Failed).any(|it| it.name.index == base.index && it.name > *base)
         });
-        let is_large = self.bytes > (2 * store_bytes).max(AFTER_BYTES_MIN);
+        let is_large = self.bytes > (2 * store_bytes).max(CHANGED_BYTES_MIN);
         if !(is_due || is_large || self.is_demanded || !own.is_whole()) {
             self.failure = None;
             return false;
@@ -97,8 +97,8 @@ impl Schedule {
         }
         let is_wasted = own.bases().next_back().is_some_and(|base| !own.is_intact(base));
         self.wasted = if is_wasted { self.wasted + 1 } else { 0 };
-        let pause = WASTED_PAUSE * ((1 << self.wasted.saturating_sub(1).min(10)) - 1);
-        (self.not_before, self.is_demanded) = (host.now() + pause.min(EVERY), false);
+        let pause = UNREADABLE_BASE_BACKOFF * ((1 << self.wasted.saturating_sub(1).min(10)) - 1);
+        (self.not_before, self.is_demanded) = (host.now() + pause.min(BASE_INTERVAL), false);
         true
     }
 
@@ -137,7 +137,7 @@ impl Schedule {
 mod tests {
     use std::io;
 
-    use kat_core::store::Postponed;
+    use kat_core::store::SnapshotPostponed;
     use kat_proto::report::Report;
 
     use super::*;
@@ -156,7 +156,7 @@ mod tests {
     fn a_postponed_base_is_reported_as_a_full_disk_and_repeated_after_a_minute() {
         let failure = |why: io::Error| Error::io("write to the archive", &why);
         let (mut schedule, now) = (Schedule::default(), Duration::from_secs(1000));
-        schedule.on_end(Some(&failure(io::Error::other(Postponed))), now, now);
+        schedule.on_end(Some(&failure(io::Error::other(SnapshotPostponed))), now, now);
         assert!(schedule.was_postponed() && schedule.is_demanded);
         assert_eq!(schedule.not_before, now + POSTPONED_PAUSE);
         assert!(schedule.is_pausing(now) && !schedule.is_pausing(now + POSTPONED_PAUSE));

@@ -1,4 +1,5 @@
-//! [`Shortage`]: keeps an archive on the store's disk up to date while that disk is short of space.
+//! [`DiskShortage`]: keeps an archive on the store's disk up to date while that disk is short of
+//! space.
 //!
 //! The archive leaves a reserve of free space to the store. It may use half of that reserve
 //! temporarily, if a new base will then replace all older objects. Otherwise it pauses, and reports
@@ -22,13 +23,13 @@ use crate::{damage, retention, room};
 use kat_proto::units::size;
 
 /// How long a shortage of disk space must last before objects are deleted, unless it is severe.
-const SHORT_FOR: Duration = Duration::from_secs(30);
+const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The archive size below which deleting objects would not help the store, unless the reserve is
 /// small too.
 const WORTH_DELETING_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]
-pub(crate) struct Shortage {
+pub(crate) struct DiskShortage {
     since: Option<Duration>,
     /// The error that names the space needed for the next base, if the archive cannot free it
     /// itself.
@@ -51,10 +52,10 @@ pub(crate) struct Activity {
     pub(crate) is_listing: bool,
 }
 
-impl Shortage {
+impl DiskShortage {
     /// Deletes archive objects to free disk space for the store, and fails if the archive has to
     /// pause. `can_write_base` may be slow.
-    pub(crate) fn give_way(
+    pub(crate) fn free_disk_space(
         &mut self,
         archive: &Archive,
         own: &mut Timeline,
@@ -71,7 +72,7 @@ impl Shortage {
             (reserve / 2, store_bytes + store_bytes / 16, archive.host.now());
         let target = reserve.max(floor + base_max);
         self.since = (free() < target).then(|| self.since.unwrap_or(now));
-        let lasts = self.since.is_some_and(|since| now > since + SHORT_FOR);
+        let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
         let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
             && bytes(own) >= WORTH_DELETING_BYTES.min(reserve / 16);
         while may_delete && free() < target {
@@ -110,7 +111,7 @@ impl Shortage {
         }
         let may_borrow = is_writing_base || missing(base) == 0;
         archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);
-        self.lack = (!may_borrow).then(|| lack(reserve, missing(base_max)));
+        self.lack = (!may_borrow).then(|| space_needed_error(reserve, missing(base_max)));
         self.has_room_for_base = reserve > 0 && !is_writing_base && may_borrow;
         self.lack.clone().filter(|_| free() < reserve).map_or(Ok(()), Err)
     }
@@ -150,7 +151,7 @@ fn delete(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {
     Ok(())
 }
 
-fn lack(reserve: u64, missing: u64) -> Error {
+fn space_needed_error(reserve: u64, missing: u64) -> Error {
     // `size` rounds down by up to a tenth.
     let (reserve, missing) = (size(reserve), size(missing + missing / 8));
     let what = format!("the archive pauses: its disk keeps {reserve} for the store");

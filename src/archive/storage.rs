@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::error::Result;
 use crate::names::{Entry, Name};
 
-pub type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
+pub type SkipAhead<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
 
 /// Whether an archive is opened to read or to write, which decides timeouts and retries.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub trait Storage: Send + Sync {
     /// Lists the objects that have valid archive names. A storage that lists in pages, sorted by
     /// name, calls `skip` with the entries of each page but the last. If `skip` returns a name, the
     /// listing may omit the names up to it.
-    fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>>;
+    fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>>;
 
     /// Returns whether there is any archive object, without a full listing.
     fn has_objects(&self) -> Result<bool>;

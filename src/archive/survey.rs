@@ -1,5 +1,5 @@
-//! [`Survey`]: lists the archive, deletes expired objects and probes the bases, on its own thread.
-//! It also compares the listing with what the writer knew.
+//! [`ListingJob`]: lists the archive, deletes expired objects and probes the bases, on its own
+//! thread. It also compares the listing with what the writer knew.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use crate::objects::Archive;
 use crate::timeline::Timeline;
 use crate::{damage, retention};
 
-pub(crate) struct Survey {
+pub(crate) struct ListingJob {
     /// The timeline as the writer knew it when the listing began.
     known: Timeline,
     pub(crate) job: Job<Vec<Timeline>>,
 }
 
-impl Survey {
-    pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<Survey> {
+impl ListingJob {
+    pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<ListingJob> {
         let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
         let work = move || {
             let mut all = archive.timelines()?;
@@ -30,7 +30,7 @@ impl Survey {
             }
             Ok(all)
         };
-        Ok(Survey { known: own.clone(), job: Job::begin(host, "archive-list", work)? })
+        Ok(ListingJob { known: own.clone(), job: Job::begin(host, "archive-list", work)? })
     }
 
     /// Replaces the writer's timeline with the listing, but keeps the writer's changes since the
@@ -69,7 +69,7 @@ fn vanished(archive: &Archive, known: &Timeline, listed: &Timeline) -> Vec<Name>
     gone.retain(|it| !expired.contains(&it.name));
     gone.retain(|it| it.name.kind == Kind::Changes && bases.first().is_some_and(|base| it > base));
     gone.dedup_by_key(|it| bases.partition_point(|base| base < it));
-    gone.into_iter().map(|it| it.name.damage()).collect()
+    gone.into_iter().map(|it| it.name.damage_marker()).collect()
 }
 
 fn expired(archive: &Archive, own: &Timeline) -> Vec<Name> {

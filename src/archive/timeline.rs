@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::entries::Entries;
-use crate::moment::TOLERANCE_MILLIS;
-use crate::names::{Entry, Kind, Name, number_of};
+use crate::moment::CLOCK_TOLERANCE_MILLIS;
+use crate::names::{Entry, Kind, Name, parse_timeline_name};
 
 #[derive(Clone, Debug)]
 pub struct Timeline {
@@ -36,7 +36,7 @@ pub struct Span {
 
 /// The result of a verification of the archive, with its time and revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Check {
+pub struct VerificationResult {
     pub millis: i64,
     pub revision: i64,
     pub passed: bool,
@@ -60,7 +60,7 @@ pub struct Summary {
     pub spans: Vec<Span>,
     /// The newest revision in any object. If it is above the last span, an object is missing.
     pub revision: i64,
-    pub last_check: Option<Check>,
+    pub last_check: Option<VerificationResult>,
     pub objects: usize,
     pub bytes: u64,
     /// The number of the timeline that this one continues.
@@ -88,7 +88,7 @@ impl Timeline {
             own.extract_if(.., |it| it.name.is_mark()).for_each(|mark| timeline.add(mark));
             all.push(Timeline { entries: Entries::of_sorted(own), ..timeline });
         }
-        all.sort_by_key(|it| (number_of(&it.name), Arc::clone(&it.name)));
+        all.sort_by_key(|it| (parse_timeline_name(&it.name), Arc::clone(&it.name)));
         all
     }
 
@@ -98,12 +98,12 @@ impl Timeline {
     }
 
     pub(crate) fn number(&self) -> u64 {
-        number_of(&self.name).map_or(0, |(number, _)| number.into())
+        parse_timeline_name(&self.name).map_or(0, |(number, _)| number.into())
     }
 
     /// Returns the ID of the cluster that writes this timeline.
     pub fn cluster(&self) -> Option<u64> {
-        number_of(&self.name).map(|(_, cluster)| cluster)
+        parse_timeline_name(&self.name).map(|(_, cluster)| cluster)
     }
 
     pub(crate) fn add(&mut self, entry: Entry) {
@@ -124,7 +124,7 @@ impl Timeline {
     }
 
     /// Raises a new name's time so that it sorts after all names with the same revision and index.
-    pub(crate) fn after(&self, name: Name) -> Name {
+    pub(crate) fn ordered_name(&self, name: Name) -> Name {
         let names = self.entries.iter().map(|entry| &entry.name).chain(&self.marks);
         let equal = names.filter(|it| (it.to, it.index) == (name.to, name.index));
         Name { time: equal.map(|it| it.time + 1).fold(name.time, i64::max), ..name }
@@ -136,7 +136,7 @@ impl Timeline {
 
     /// Returns whether an object has no damage marker, so no member has failed to read it.
     pub(crate) fn is_intact(&self, entry: &Entry) -> bool {
-        self.marks.is_empty() || !self.marks.contains(&entry.name.damage())
+        self.marks.is_empty() || !self.marks.contains(&entry.name.damage_marker())
     }
 
     pub(crate) fn all(&self, kind: Kind) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -218,7 +218,7 @@ impl Timeline {
             spans.truncate(closed + first + 1);
             let span = &mut spans[closed + first];
             span.to_revision = name.to;
-            if name.time > span.to_millis || name.time < span.to_millis - TOLERANCE_MILLIS {
+            if name.time > span.to_millis || name.time < span.to_millis - CLOCK_TOLERANCE_MILLIS {
                 span.to_millis = name.time;
             }
         }
@@ -258,7 +258,7 @@ impl Timeline {
     }
 
     pub fn summary(&self) -> Summary {
-        let check = |name: &Name| Check {
+        let check = |name: &Name| VerificationResult {
             millis: name.time,
             revision: name.to,
             passed: name.kind == Kind::Verified,
@@ -266,7 +266,7 @@ impl Timeline {
         let step = |(before, name): (&Name, &Name)| {
             let step =
                 ClockStep { revision: name.to, from_millis: before.time, to_millis: name.time };
-            (name.time < before.time - TOLERANCE_MILLIS).then_some(step)
+            (name.time < before.time - CLOCK_TOLERANCE_MILLIS).then_some(step)
         };
         let (spans, mut damaged) =
             (self.intact_spans(), self.marks.iter().filter(|it| it.is_damage));
@@ -288,7 +288,7 @@ impl Timeline {
 
 impl Summary {
     pub(crate) fn number(&self) -> u64 {
-        number_of(&self.timeline).map_or(0, |(number, _)| number.into())
+        parse_timeline_name(&self.timeline).map_or(0, |(number, _)| number.into())
     }
 
     /// Counts the gaps in the restorable revisions, including a gap at either end.
@@ -325,7 +325,7 @@ pub(crate) mod tests {
                 let (of, is_encrypted, is_damage) = (Arc::clone(&timeline.name), false, false);
                 let name =
                     Name { timeline: of, to, index, time, kind, from, is_encrypted, is_damage };
-                timeline.marks.extend(is_damaged.then(|| name.damage()));
+                timeline.marks.extend(is_damaged.then(|| name.damage_marker()));
                 timeline.add(Entry { name, bytes: 1 });
             }
         }

@@ -16,7 +16,7 @@
 use std::ops::ControlFlow;
 
 use crate::error::{Error, Fault, Result};
-use crate::moment::{TOLERANCE_MILLIS, show_time};
+use crate::moment::{CLOCK_TOLERANCE_MILLIS, show_time};
 use crate::names::{Kind, Name};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
@@ -41,14 +41,14 @@ pub(crate) struct Stamp {
 
 /// The range of revisions, `low` to `high`, that may have been current at a given time.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct RevisionEstimate {
     pub(crate) low: i64,
     pub(crate) high: i64,
-    pub(crate) fit: Fit,
+    pub(crate) fit: TimeFit,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fit {
+pub(crate) enum TimeFit {
     /// The time is within the timestamps. Any revisions after `low` up to `high` have none.
     Inside,
     Before,
@@ -89,7 +89,7 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
     for name in timeline.uploads() {
         // A machine may boot with an old clock, which matters only if clients write meanwhile. A
         // step back that ends beside the time stays: the clock may have been ahead before it.
-        let is_old = name.time + TOLERANCE_MILLIS < before;
+        let is_old = name.time + CLOCK_TOLERANCE_MILLIS < before;
         let mut has_none = || reads.next().is_some() && !has_client_writes(archive, timeline, name);
         if is_old && (name.to < name.from || has_none()) {
             undated.push(name);
@@ -102,7 +102,7 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
     let near = crossings(&stamps, time).into_iter().map(|[before, _]| before.revision);
     let near: Vec<_> = near.chain(first).collect();
     let is_near = |name: &Name| {
-        name.from <= name.to && (name.time - time).abs() <= 2 * TOLERANCE_MILLIS
+        name.from <= name.to && (name.time - time).abs() <= 2 * CLOCK_TOLERANCE_MILLIS
             || near.iter().any(|revision| name.holds(*revision) || name.holds(revision + 1))
     };
     let is_dated = |name: &Name| undated.binary_search(&name).is_err();
@@ -128,47 +128,49 @@ fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> boo
 
 /// Finds the revisions that may have been current at `time`. `now` is the reader's time, which no
 /// correct timestamp exceeds.
-pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
+pub(crate) fn locate_time(mut stamps: Vec<Stamp>, time: i64, now: i64) -> RevisionEstimate {
     stamps.sort_unstable();
     let newest = stamps.last().map_or(0, |last| last.revision);
     let Some(any) = stamps.iter().rposition(|it| it.millis <= time) else {
         let high = stamps.first().map_or(i64::MAX, |it| it.revision - i64::from(!it.is_upload));
-        return Place { low: 0, high, fit: Fit::Before };
+        return RevisionEstimate { low: 0, high, fit: TimeFit::Before };
     };
     // Skip leading timestamps from a clock that was in the future from the beginning.
-    let start = stamps.iter().take_while(|it| it.millis > time.max(now + TOLERANCE_MILLIS)).count();
+    let start =
+        stamps.iter().take_while(|it| it.millis > time.max(now + CLOCK_TOLERANCE_MILLIS)).count();
     let (high, stamps) = (stamps[any].revision, &stamps[start..]);
     let first = stamps.iter().take_while(|it| it.millis > time).count();
-    if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + TOLERANCE_MILLIS) {
-        return Place { low: 1, high, fit: Fit::Ambiguous(crossings(stamps, time)) };
+    if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + CLOCK_TOLERANCE_MILLIS) {
+        return RevisionEstimate { low: 1, high, fit: TimeFit::Ambiguous(crossings(stamps, time)) };
     }
     let stamps = &stamps[first..];
     let (before, after) = stamps.split_at(stamps.iter().take_while(|it| it.millis <= time).count());
     let (last, latest) = (before[before.len() - 1], before.iter().max_by_key(|it| it.millis));
-    let behind = latest.filter(|latest| latest.millis > last.millis + TOLERANCE_MILLIS);
+    let behind = latest.filter(|latest| latest.millis > last.millis + CLOCK_TOLERANCE_MILLIS);
     let present = Stamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
     // If `time` is in the reader's future too, the reader's clock is the wrong one.
-    let mut later = after.iter().chain((time <= now + TOLERANCE_MILLIS).then_some(&present));
+    let mut later = after.iter().chain((time <= now + CLOCK_TOLERANCE_MILLIS).then_some(&present));
     let next = after.first();
-    let ahead = next.and_then(|next| later.rfind(|it| it.millis < next.millis - TOLERANCE_MILLIS));
+    let ahead =
+        next.and_then(|next| later.rfind(|it| it.millis < next.millis - CLOCK_TOLERANCE_MILLIS));
     let high = next.map_or(newest, |next| next.revision - i64::from(!next.is_upload));
     let fit = match (behind, ahead, next) {
-        (None, None, Some(_)) => Fit::Inside,
-        (None, None, None) if last.millis == time => Fit::Inside,
-        (None, None, None) => Fit::After,
+        (None, None, Some(_)) => TimeFit::Inside,
+        (None, None, None) if last.millis == time => TimeFit::Inside,
+        (None, None, None) => TimeFit::After,
         _ => {
             let end = Stamp { millis: now.max(time + 1), ..present };
-            Fit::Ambiguous(crossings(&[stamps, &[end]].concat(), time))
+            TimeFit::Ambiguous(crossings(&[stamps, &[end]].concat(), time))
         }
     };
-    let is_open = start > 0 && matches!(fit, Fit::Ambiguous(_));
+    let is_open = start > 0 && matches!(fit, TimeFit::Ambiguous(_));
     let low = if is_open { 1 } else { behind.unwrap_or(&last).revision };
-    Place { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
+    RevisionEstimate { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
 }
 
 /// Returns the error for an ambiguous time, which lists the candidate revisions.
-pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> Error {
-    let (Place { low, high, .. }, time) = (place, show_time(time));
+pub(crate) fn ambiguous(time: i64, place: &RevisionEstimate, crossings: &[[Stamp; 2]]) -> Error {
+    let (RevisionEstimate { low, high, .. }, time) = (place, show_time(time));
     let what = format!("a clock was wrong, so {time} may be any revision from {low} to {high}");
     let line = |[before, after]: &[Stamp; 2]| {
         let (from, to) = (show_time(before.millis), show_time(after.millis));
@@ -184,11 +186,13 @@ pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> E
 mod tests {
     use super::*;
 
-    /// Calls `place` for writes at `minutes`, from revision 1 on. The current time is minute 100.
+    /// Calls `locate_time` for writes at `minutes`, from revision 1 on. The current time is minute
+    /// 100.
     fn placed(minutes: &[i64], time: i64) -> (i64, i64, bool) {
         let stamps = (1..).zip(minutes).map(|(at, it)| Stamp::of_write(at, it * 60_000));
-        let Place { low, high, fit } = place(stamps.collect(), time * 60_000, 100 * 60_000);
-        (low, high, matches!(fit, Fit::Ambiguous(_)))
+        let RevisionEstimate { low, high, fit } =
+            locate_time(stamps.collect(), time * 60_000, 100 * 60_000);
+        (low, high, matches!(fit, TimeFit::Ambiguous(_)))
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::error::{Error, Fault, Result};
 use crate::history::{Row, row};
 use crate::kubernetes::{Metadata, is_terminating};
 use crate::moment::Moment;
-use crate::past::{Keys, Past, all_keys, range_of, span};
+use crate::past::{HistoryReader, Keys, all_keys, range_of, span};
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request;
@@ -24,7 +24,7 @@ use kat_proto::etcdserverpb::{
 };
 use kat_proto::mvccpb::KeyValue;
 
-pub use crate::namespace::Expected;
+pub use crate::namespace::ExpectedObjects;
 
 pub const QUERY: &str = "undo";
 /// The most keys in one txn of an undo. `TXN_BYTES_MAX` limits its size.
@@ -33,7 +33,7 @@ const TXN_BYTES_MAX: usize = 256 << 10;
 /// The most keys that a report lists for each outcome.
 const EXAMPLES_MAX: usize = 100;
 /// The most keys that a note or an error lists.
-const NAMED_MAX: usize = 20;
+const LISTED_KEYS_MAX: usize = 20;
 /// How many revisions the search for the start of a deletion reads first. Each round doubles that.
 const SEARCH_REVISIONS: i64 = 1000;
 
@@ -126,7 +126,7 @@ pub struct Plan {
     /// The steps of each txn.
     pub txns: Vec<Vec<Step>>,
     /// The objects that a namespace must have afterwards.
-    pub expected: Option<Expected>,
+    pub expected: Option<ExpectedObjects>,
 }
 
 impl Report {
@@ -171,11 +171,11 @@ impl Report {
     }
 }
 
-/// Joins the first `NAMED_MAX` names with commas, and adds the count of the others.
+/// Joins the first `LISTED_KEYS_MAX` names with commas, and adds the count of the others.
 pub(crate) fn list(names: impl ExactSizeIterator<Item = String>) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
+    let more = names.len().saturating_sub(LISTED_KEYS_MAX);
     let more = (more > 0).then(|| format!("and {more} more"));
-    names.take(NAMED_MAX).chain(more).collect::<Vec<_>>().join(", ")
+    names.take(LISTED_KEYS_MAX).chain(more).collect::<Vec<_>>().join(", ")
 }
 
 /// Builds the txn for `steps`, in which a nested txn guards each key by its `mod_revision`.
@@ -211,12 +211,12 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
 ///
 /// # Errors
 /// The earlier state is not known, or is that of a terminating object.
-pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan> {
+pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Result<Plan> {
     let now = past.newest();
     let (report, steps, refused) = Default::default();
     let mut planner = Planner { past, now, internal, report, steps, refused };
     let mut expected = None;
-    let refer = |moment: Moment| move |why| past.refer(moment, why);
+    let refer = |moment: Moment| move |why| past.suggest_other_timeline(moment, why);
     match target {
         Target::Revision(at) => planner.revision(*at).map_err(refer(Moment::Revision(*at)))?,
         Target::Keys { key, prefix: false, .. } if key.is_empty() => {
@@ -260,7 +260,7 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
 }
 
 pub(crate) struct Planner<'a> {
-    pub(crate) past: &'a Past,
+    pub(crate) past: &'a HistoryReader,
     pub(crate) now: i64,
     internal: Option<&'a str>,
     pub(crate) report: Report,
@@ -457,3 +457,7 @@ impl Planner<'_> {
         Ok(began)
     }
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::ExpectedObjects as Expected;

@@ -9,25 +9,25 @@ use std::io;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::choice::{Point, Wanted};
+use crate::choice::{RestorePoint, RestoreTarget};
 use crate::damage;
 use crate::error::{Error, Fault, Result};
 use crate::moment::Moment;
 use crate::names::{Kind, Name};
 use crate::objects::Archive;
 use crate::past::{all_keys, scan_store};
-use crate::restore::{Restored, files, restore};
+use crate::restore::{RestoreSummary, files, restore};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
-use kat_core::store::{Cut, KeyVersion, Reader, examine_snapshot};
+use kat_core::store::{KeyVersion, Reader, UnversionedState, examine_snapshot};
 use kat_proto::kat::archive::{Accounts, Lease, Row};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Verified {
+pub struct VerifyReport {
     #[serde(flatten)]
-    pub restored: Restored,
+    pub restored: RestoreSummary,
     /// Whether the snapshot was compared with a store.
     pub compared: bool,
     /// Whether all other objects of the timeline were read too.
@@ -38,23 +38,23 @@ pub struct Verified {
 }
 
 /// The state of a member that the newest state of the archive must equal.
-pub struct Expected<'a> {
+pub struct ExpectedState<'a> {
     pub reader: &'a Reader,
     /// The member's leases and users, as read before the last upload.
-    pub before: &'a Cut,
+    pub before: &'a UnversionedState,
     pub timeline: &'a str,
     /// The revision of the last upload.
     pub revision: i64,
 }
 
 /// An order-independent checksum and count of key-values.
-struct Sum {
+struct KeysChecksum {
     hasher: RandomState,
     total: u64,
     keys: u64,
 }
 
-impl Sum {
+impl KeysChecksum {
     fn add(&mut self, kv: KeyVersion<'_>) {
         let fields = (kv.key, kv.value, kv.create_revision, kv.version, kv.lease);
         (self.total, self.keys) =
@@ -66,14 +66,19 @@ impl Sum {
 ///
 /// # Errors
 /// The state cannot be restored.
-pub fn alone(archive: &Archive, wanted: &Wanted, scratch: &Scratch, all: bool) -> Result<Verified> {
+pub fn alone(
+    archive: &Archive,
+    wanted: &RestoreTarget,
+    scratch: &Scratch,
+    all: bool,
+) -> Result<VerifyReport> {
     let timelines = archive.timelines()?;
     let point = wanted.find(archive, &timelines)?;
     let (restored, _) = restore_and_read(archive, &timelines, point, scratch, &mut |_| {})?;
     if all {
         read_all(archive, &mut point.timeline.clone())?;
     }
-    Ok(Verified { restored, compared: false, all, lost_until: point.lost_until })
+    Ok(VerifyReport { restored, compared: false, all, lost_until: point.lost_until })
 }
 
 /// Verifies the newest state against a member, and records the result in the archive.
@@ -83,10 +88,10 @@ pub fn alone(archive: &Archive, wanted: &Wanted, scratch: &Scratch, all: bool) -
 /// change of the users prevents the comparison.
 pub fn against(
     archive: &Archive,
-    expected: &Expected<'_>,
+    expected: &ExpectedState<'_>,
     scratch: &Scratch,
     all: bool,
-) -> Result<Verified> {
+) -> Result<VerifyReport> {
     // Read the store first: a compaction may remove the revision at any time.
     let live = sum_of_store(archive, expected)?;
     let timelines = archive.timelines()?;
@@ -100,7 +105,8 @@ pub fn against(
         .or_else(|why| if why.fault == Fault::Key { Err(why) } else { Ok(()) })?;
     let mut checked = timeline.clone();
     let mut outcome = compare(archive, (&timelines, timeline), expected, live, scratch);
-    let blamed = outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage));
+    let blamed =
+        outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage_marker));
     if all {
         outcome = read_all(archive, &mut checked).and(outcome);
     } else if blamed.is_some() {
@@ -119,47 +125,47 @@ pub fn against(
     let base = timeline.bases().rfind(|base| base.name.to <= expected.revision);
     let earlier = timeline.last_check().filter(|check| check.to == expected.revision);
     let index = base.map(|it| it.name.index).max(earlier.map(|it| it.index)).unwrap_or(0);
-    let name = timeline.after(archive.name(&timeline.name, kind, expected.revision, index));
+    let name = timeline.ordered_name(archive.name(&timeline.name, kind, expected.revision, index));
     let recorded = archive.mark(name).and(recorded);
-    let verified = |restored| Verified { restored, compared: true, all, lost_until: None };
+    let verified = |restored| VerifyReport { restored, compared: true, all, lost_until: None };
     outcome.and_then(|restored| recorded.map(|()| verified(restored)))
 }
 
-fn overtaken() -> Error {
+fn comparison_interrupted() -> Error {
     let what = "a compaction or a change of the users has overtaken the comparison";
     Fault::Interrupted.error(what, "try again")
 }
 
-fn sum_of_store(archive: &Archive, expected: &Expected<'_>) -> Result<Sum> {
-    let mut live = Sum { hasher: RandomState::new(), total: 0, keys: 0 };
+fn sum_of_store(archive: &Archive, expected: &ExpectedState<'_>) -> Result<KeysChecksum> {
+    let mut live = KeysChecksum { hasher: RandomState::new(), total: 0, keys: 0 };
     let is_read = scan_store(expected.reader, &all_keys(), expected.revision, &mut |kv| {
         let (key, value, lease) = (&*kv.key, &*kv.value, kv.lease);
         let (create_revision, version) = (kv.create_revision, kv.version);
         live.add(KeyVersion { key, value, create_revision, version, lease });
         archive.check_stop()
     })?;
-    if is_read { Ok(live) } else { Err(overtaken()) }
+    if is_read { Ok(live) } else { Err(comparison_interrupted()) }
 }
 
 fn compare(
     archive: &Archive,
     (timelines, timeline): (&[Timeline], &Timeline),
-    expected: &Expected<'_>,
-    live: Sum,
+    expected: &ExpectedState<'_>,
+    live: KeysChecksum,
     scratch: &Scratch,
-) -> Result<Restored> {
-    let &Expected { reader, before, revision, .. } = expected;
+) -> Result<RestoreSummary> {
+    let &ExpectedState { reader, before, revision, .. } = expected;
     // Read after the listing, so the archive's leases and users lie between `before` and `after`.
     let after = reader.cut();
     if before.accounts != after.accounts {
-        return Err(overtaken());
+        return Err(comparison_interrupted());
     }
-    let mut archived = Sum { hasher: live.hasher, total: 0, keys: 0 };
+    let mut archived = KeysChecksum { hasher: live.hasher, total: 0, keys: 0 };
     let differs = |what: &str| {
         let what = format!("the archive differs from the store at revision {revision}: {what}");
         Fault::Damaged.error(what, "a new base follows; verify again, and run kat-agent scrub")
     };
-    let wanted = Wanted {
+    let wanted = RestoreTarget {
         moment: Some(Moment::Revision(revision)),
         timeline: Some(timeline.name.to_string()),
     };
@@ -188,10 +194,10 @@ fn compare(
 fn restore_and_read(
     archive: &Archive,
     timelines: &[Timeline],
-    point: Point<'_>,
+    point: RestorePoint<'_>,
     scratch: &Scratch,
     visit: &mut dyn FnMut(KeyVersion<'_>),
-) -> Result<(Restored, File)> {
+) -> Result<(RestoreSummary, File)> {
     let mut file = scratch.file()?;
     let restored = restore(archive, timelines, point, scratch, &mut file)?;
     let file = scratch.close(file)?;
@@ -228,3 +234,7 @@ fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
     *timeline = shorter;
     damage::read_all(archive, timeline)?.map_or(Ok(()), Err)
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{ExpectedState as Expected, VerifyReport as Verified};

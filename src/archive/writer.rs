@@ -11,46 +11,46 @@ use std::time::Duration;
 use futures::executor::block_on;
 use prost::Message as _;
 
-use crate::base::{Base, is_store_readable, whole};
+use crate::base::{BaseUpload, complete_state, is_store_readable};
 use crate::error::{Error, Fault, Result};
-use crate::lineage::{self, Break, Relation};
-use crate::listing::Reach;
+use crate::lineage::{self, NewTimelineReason, Relation};
+use crate::listing::ListingDepth;
 use crate::names::{Entry, Kind, Name};
 use crate::objects::{Archive, OBJECT_BYTES_MAX, OBJECT_FIELDS_MAX};
 use crate::past::all_keys;
 use crate::room::Scratch;
 use crate::schedule::Schedule;
-use crate::shortage::{Activity, Shortage};
-use crate::survey::Survey;
+use crate::shortage::{Activity, DiskShortage};
+use crate::survey::ListingJob;
 use crate::timeline::{Summary, Timeline};
 use kat_core::replica::Replica;
-use kat_core::store::Cut;
+use kat_core::store::UnversionedState;
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
 /// The target size of an object of changes. The object ends with the revision that exceeds it.
 const CHANGES_BYTES: usize = 4 << 20;
-/// The minimum interval between two listings. It grows to `LIST_EVERY_OBJECT` per object, because
-/// listing a bucket costs money.
+/// The minimum interval between two listings. It grows to `LIST_INTERVAL_PER_OBJECT` per object,
+/// because listing a bucket costs money.
 const LIST_EVERY: Duration = Duration::from_secs(60);
-const LIST_EVERY_OBJECT: Duration = Duration::from_millis(30);
+const LIST_INTERVAL_PER_OBJECT: Duration = Duration::from_millis(30);
 /// How long the writer waits for a listing that an operator's command has requested.
-const LIST_WITHIN: Duration = Duration::from_secs(4);
+const DEMANDED_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The directory of a node's certificates, and the function that reads the files in it that an
 /// encrypted archive stores.
-pub type Files = (PathBuf, fn(&Path) -> Option<Vec<Row>>);
+pub type CertificateFiles = (PathBuf, fn(&Path) -> Option<Vec<Row>>);
 
 pub struct Writer {
     archive: Archive,
     replica: Replica,
     data_dir: PathBuf,
-    files: Option<Files>,
+    files: Option<CertificateFiles>,
     /// The reason for which the next timeline must be a new one.
-    cause: Option<Break>,
+    cause: Option<NewTimelineReason>,
     /// The listing from which the next turn chooses its timeline.
     listing: Option<Vec<Timeline>>,
-    survey: Option<Survey>,
+    survey: Option<ListingJob>,
     /// The uptime at which the last listing ended, or its error.
     listed: Option<Result<Duration>>,
     timeline: Option<Timeline>,
@@ -63,16 +63,16 @@ pub struct Writer {
     /// The last revision that is uploaded, or is in the base that is being written.
     revision: Option<i64>,
     /// The leases and users of the last upload.
-    cut: Option<Cut>,
+    cut: Option<UnversionedState>,
     /// The voters at the last upload. A restart with fewer would look like a forced new cluster.
     voters: Vec<MemberId>,
     /// Whether changes were found since the last upload, and are not yet uploaded.
     is_behind: bool,
     uploaded_files: Vec<Row>,
     key_id: Option<String>,
-    base: Option<Base>,
+    base: Option<BaseUpload>,
     schedule: Schedule,
-    shortage: Shortage,
+    shortage: DiskShortage,
 }
 
 impl Writer {
@@ -80,7 +80,7 @@ impl Writer {
         archive: Archive,
         replica: Replica,
         data_dir: &Path,
-        files: Option<Files>,
+        files: Option<CertificateFiles>,
         is_forced: bool,
     ) -> Writer {
         Writer {
@@ -88,7 +88,7 @@ impl Writer {
             archive,
             replica,
             data_dir: data_dir.to_owned(),
-            cause: is_forced.then_some(Break::Forced),
+            cause: is_forced.then_some(NewTimelineReason::Forced),
             listing: None,
             survey: None,
             listed: None,
@@ -104,7 +104,7 @@ impl Writer {
             key_id: None,
             base: None,
             schedule: Schedule::default(),
-            shortage: Shortage::default(),
+            shortage: DiskShortage::default(),
         }
     }
 
@@ -152,7 +152,7 @@ impl Writer {
     }
 
     /// Forgets the upload position, so that changes continue only after a new base.
-    fn restart(&mut self) {
+    fn reset_upload_position(&mut self) {
         (self.revision, self.cut) = (None, None);
         self.want_from(None);
     }
@@ -174,21 +174,22 @@ impl Writer {
             (self.schedule.is_demanded, self.listed) = (true, None);
         }
         if self.timeline.is_none() {
-            self.listing = Some(self.archive.list(Reach::Revision(i64::MAX))?);
+            self.listing = Some(self.archive.list(ListingDepth::Revision(i64::MAX))?);
             return Ok(());
         }
-        let limit = if is_demanded { LIST_WITHIN } else { Duration::ZERO };
+        let limit = if is_demanded { DEMANDED_LISTING_TIMEOUT } else { Duration::ZERO };
         let was_running = self.survey.is_some();
         self.collect_survey(limit);
         let objects = u32::try_from(self.own().entries.len()).unwrap_or(u32::MAX);
-        let (every, now) = (LIST_EVERY.max(LIST_EVERY_OBJECT * objects), self.archive.host.now());
+        let (every, now) =
+            (LIST_EVERY.max(LIST_INTERVAL_PER_OBJECT * objects), self.archive.host.now());
         let is_fresh = match &self.listed {
             Some(Ok(listed)) => now < *listed + every,
             _ => was_running,
         };
         // A listing that has just ended may have begun before the demand.
         if self.survey.is_none() && (is_demanded || !is_fresh) {
-            self.survey = Some(Survey::begin(&self.archive, self.own())?);
+            self.survey = Some(ListingJob::begin(&self.archive, self.own())?);
             self.collect_survey(limit);
         }
         Ok(())
@@ -203,7 +204,7 @@ impl Writer {
             if !is_whole {
                 let hint = "find out what deletes them; a new base follows";
                 tracing::warn!(event = "archive_lost", hint, "objects of the archive are gone");
-                self.restart();
+                self.reset_upload_position();
             }
             self.on_listed(all);
         }
@@ -226,7 +227,7 @@ impl Writer {
             self.resume(&all)?;
         }
         if is_current {
-            self.check_others()?;
+            self.check_for_copies()?;
         }
         let uploaded = self.upload(is_current);
         // While the archive fails, the store must not retain revisions for it.
@@ -257,9 +258,10 @@ impl Writer {
         let can_write = || may_begin && is_store_readable(&self.archive, &self.replica);
         let own = self.timeline.as_mut().expect("a turn has a timeline");
         let tip = own.tip().cloned();
-        let room = self.shortage.give_way(&self.archive, own, &self.data_dir, activity, can_write);
+        let room =
+            self.shortage.free_disk_space(&self.archive, own, &self.data_dir, activity, can_write);
         if own.tip() != tip.as_ref() {
-            self.restart();
+            self.reset_upload_position();
         }
         room.map(|()| self.schedule.is_demanded |= self.shortage.wants_base)
     }
@@ -284,7 +286,7 @@ impl Writer {
                 let (event, after) = ("archive_gap", reached);
                 tracing::warn!(event, after, "the archive has a gap: {why}");
                 self.replica.journal().forget_through(self.replica.reader().revision(), 0);
-                self.restart();
+                self.reset_upload_position();
             }
             uploaded => uploaded?,
         }
@@ -320,7 +322,7 @@ impl Writer {
         let changes = own.all(Kind::Changes).next_back().filter(|it| it.name.to + 1 >= oldest);
         self.revision = changes.or(own.tip()).map(|last| last.name.to);
         self.schedule = Schedule::resume(&own, &*self.archive.host);
-        // The first `Survey` completes the listing, and probes the bases.
+        // The first `ListingJob` completes the listing, and probes the bases.
         (self.timeline, self.listed, self.cut, self.cause) = (Some(own), None, None, None);
         self.uploaded_files.clear();
         self.on_listed(all);
@@ -329,7 +331,7 @@ impl Writer {
 
     /// Looks for a copy of this cluster: one that writes to the same timeline, or one whose
     /// timeline continues this one as if this cluster were lost.
-    fn check_others(&mut self) -> Result<()> {
+    fn check_for_copies(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().expect("a turn has a timeline");
         let children = self.others.iter().filter(|it| it.continues == Some(own.number()));
         for number in children.map(Summary::number) {
@@ -355,11 +357,13 @@ impl Writer {
             return Ok(());
         }
         let mixed = own.bases().filter(|base| base.name.to >= first.name.from).chain([first]);
-        mixed.into_iter().try_for_each(|it| self.archive.mark(it.name.damage()).map(drop))?;
+        mixed
+            .into_iter()
+            .try_for_each(|it| self.archive.mark(it.name.damage_marker()).map(drop))?;
         let what = format!("another cluster writes to timeline {}", own.name);
         let fix = "give each cluster its own archive, or set KAT_ARCHIVE=off for a copy";
         tracing::error!(event = "archive_forked", hint = fix, "{what}");
-        self.cause = Some(Break::Forked);
+        self.cause = Some(NewTimelineReason::Forked);
         self.forget();
         Err(Fault::Unsafe.error(what, fix))
     }
@@ -371,8 +375,10 @@ impl Writer {
         let (cut, time) = (self.replica.reader().cut(), self.archive.host.millis());
         block_on(self.replica.applied(LogIndex(cut.index)));
         let grants = self.replica.journal().grants();
-        let state =
-            self.cut.as_ref().map_or_else(|| whole(&cut), |last| difference(last, &cut, &grants));
+        let state = self
+            .cut
+            .as_ref()
+            .map_or_else(|| complete_state(&cut), |last| difference(last, &cut, &grants));
         let voters = self.replica.reader().voters();
         self.is_behind = (reached, &voters) != (cut.revision, &self.voters)
             || state != (State { since: state.since, ..State::default() });
@@ -390,7 +396,7 @@ impl Writer {
                     after,
                     "the archive has a gap: the store has lost its history"
                 );
-                self.restart();
+                self.reset_upload_position();
                 return Ok(());
             };
             let state = state.take_if(|_| to == cut.revision);
@@ -445,12 +451,12 @@ impl Writer {
         }
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
         self.schedule.is_demanded |= self.revision.is_none() && self.base.is_none();
-        if self.base.is_some() || !self.schedule.begins(own, host, store_bytes) {
+        if self.base.is_some() || !self.schedule.should_begin_base(own, host, store_bytes) {
             return Ok(());
         }
         // A base on the store's disk stops before the disk is full, and may be what frees space.
         let may_postpone = !self.schedule.was_postponed() && !self.shortage.has_room_for_base;
-        let (base, cut) = Base::begin(&self.archive, &self.replica, own, may_postpone)?;
+        let (base, cut) = BaseUpload::begin(&self.archive, &self.replica, own, may_postpone)?;
         self.base = Some(base);
         if self.revision.is_none() {
             // Start before the base, so that the writes just before it keep their history.
@@ -482,7 +488,7 @@ impl Writer {
             return Ok(());
         };
         let (revision, index) = (self.replica.reader().revision(), self.replica.status().applied.0);
-        let name = own.after(self.archive.name(&own.name, Kind::Files, revision, index));
+        let name = own.ordered_name(self.archive.name(&own.name, Kind::Files, revision, index));
         let entry =
             self.archive.write(name, Object { files: files.clone(), ..Object::default() })?;
         self.add(entry);
@@ -493,7 +499,7 @@ impl Writer {
 
 /// Returns the changes of leases and users from `last` to `cut`. A lease that began and ended in
 /// between counts as ended: a base or another writer may have seen it.
-fn difference(last: &Cut, cut: &Cut, grants: &[(i64, i64)]) -> State {
+fn difference(last: &UnversionedState, cut: &UnversionedState, grants: &[(i64, i64)]) -> State {
     let granted = cut.leases.iter().filter(|(id, ttl)| last.leases.get(id) != Some(ttl));
     let granted = granted.map(|(&id, &ttl)| Lease { id, ttl }).collect();
     let known = last.leases.keys().chain(grants.iter().map(|(id, _)| id));

@@ -10,20 +10,20 @@ use serde_json::json;
 use tokio::task::block_in_place;
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, Global, block_on, print, print_error};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error};
 use crate::progress;
-use crate::source::{PointArgs, Source, SourceArgs, ask, open, temporary};
-use kat_archive::verify::{self, Verified};
+use crate::source::{PointArgs, Source, SourceArgs, open, query_member, scratch_directory};
+use kat_archive::verify::{self, VerifyReport};
 use kat_archive::{
-    ClockStep, Fault, Key, Point, Restored, Scratch, Settings, Summary, Timeline, Wanted, damage,
-    files, short_time, show_time,
+    ClockStep, Fault, Key, RestorePoint, RestoreSummary, RestoreTarget, Scratch, Settings, Summary,
+    Timeline, damage, files, short_time, show_time,
 };
-use kat_node::{Fetched, Partial, Progress, cannot_write};
+use kat_node::{ArchiveSnapshot, PartialFile, Progress, cannot_write};
 use kat_proto::paths::with_suffix;
 use kat_proto::units::size;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
-use kat_server::member::archive::{STATUS, Standing, VERIFY, describe};
+use kat_server::member::archive::{ArchiveState, STATUS, VERIFY, describe};
 
 const EXAMPLES: &str = "Examples:
   kat-agent archive status                                    what can be restored
@@ -128,7 +128,7 @@ struct RestoreArgs {
 /// The archived state that a time or a revision has selected, as the command prints it.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Chosen {
+pub(crate) struct SelectedState {
     timeline: String,
     revision: i64,
     millis: Option<i64>,
@@ -137,10 +137,10 @@ pub(crate) struct Chosen {
     pub(crate) lost_until: Option<i64>,
 }
 
-impl Chosen {
-    fn of(point: Point<'_>) -> Chosen {
-        let Point { timeline, revision, is_exact, lost_until, .. } = point;
-        Chosen {
+impl SelectedState {
+    fn of(point: RestorePoint<'_>) -> SelectedState {
+        let RestorePoint { timeline, revision, is_exact, lost_until, .. } = point;
+        SelectedState {
             timeline: timeline.name.to_string(),
             revision,
             millis: point.time(),
@@ -152,7 +152,7 @@ impl Chosen {
 
     /// Describes the selected state in one line.
     pub(crate) fn line(&self) -> String {
-        let Chosen { revision, timeline, millis, exact, .. } = self;
+        let SelectedState { revision, timeline, millis, exact, .. } = self;
         let time = millis.map(|it| format!(", the state at {}", show_time(it))).unwrap_or_default();
         let doubt = if *exact { "" } else { "; the next revisions have no time, and may be older" };
         format!("revision {revision} of timeline {timeline}{time}{doubt}")
@@ -170,7 +170,7 @@ pub(crate) fn warn_of_loss(lost_until: Option<i64>) {
 }
 
 /// Runs a command of `kat-agent archive`.
-pub(crate) fn run(args: &ArchiveArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &ArchiveArgs, global: &GlobalArgs) -> Result<(), Failure> {
     match &args.command {
         ArchiveCommand::Status(args) => block_on(status(args, global))?,
         ArchiveCommand::Verify(args) => block_on(verify(args, global))?,
@@ -179,22 +179,23 @@ pub(crate) fn run(args: &ArchiveArgs, global: &Global) -> Result<(), Failure> {
     }
 }
 
-async fn status(args: &ReadArgs, global: &Global) -> Result<(), Failure> {
-    let (standing, asked): (Standing, _) = match args.source.choose(&args.endpoints, global).await?
-    {
-        Source::Member(target) => ask(&target, STATUS, &(), STATUS_WITHIN).await?,
-        Source::Archive(settings) => {
-            (block_in_place(|| standing(&settings, args.source.within.timeline.clone()))?, None)
-        }
-    };
+async fn status(args: &ReadArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let (standing, asked): (ArchiveState, _) =
+        match args.source.choose(&args.endpoints, global).await? {
+            Source::Member(target) => query_member(&target, STATUS, &(), STATUS_WITHIN).await?,
+            Source::Archive(settings) => (
+                block_in_place(|| archive_status(&settings, args.source.within.timeline.clone()))?,
+                None,
+            ),
+        };
     global.show_answer(asked.as_ref(), &standing, &status_lines(&standing).join("\n"));
     standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
 }
 
 /// Describes an archive, with the reason if its newest state cannot be restored.
-fn standing(settings: &Settings, timeline: Option<String>) -> Result<Standing, Failure> {
+fn archive_status(settings: &Settings, timeline: Option<String>) -> Result<ArchiveState, Failure> {
     let archive = open(settings, &Progress::default())?;
-    let (all, wanted) = (archive.timelines()?, Wanted { moment: None, timeline });
+    let (all, wanted) = (archive.timelines()?, RestoreTarget { moment: None, timeline });
     let newest = wanted.timelines(&archive, &all)?[0];
     let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
     let mut problem = wanted.find(&archive, &all).err();
@@ -208,17 +209,17 @@ fn standing(settings: &Settings, timeline: Option<String>) -> Result<Standing, F
     let problem = problem.or((!own.is_whole()).then_some(damaged));
     let others = all.iter().filter(|it| it.name != own.name).map(Timeline::summary).collect();
     let (url, summary) = (settings.location.to_string(), Some(own.summary()));
-    Ok(Standing {
+    Ok(ArchiveState {
         url,
         is_whole: problem.is_none(),
         problem,
         summary,
         others,
-        ..Standing::default()
+        ..ArchiveState::default()
     })
 }
 
-fn status_lines(standing: &Standing) -> Vec<String> {
+fn status_lines(standing: &ArchiveState) -> Vec<String> {
     let Some(summary) = &standing.summary else { return Vec::new() };
     let timeline = |heading: &str, it: &Summary| {
         let ends = it.spans.first().zip(it.spans.last());
@@ -260,7 +261,7 @@ fn status_lines(standing: &Standing) -> Vec<String> {
     lines
 }
 
-async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
+async fn verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let (ReadArgs { source, endpoints }, all) = (&args.read, args.all);
     let wanted = args.point.wanted(&source.within);
     let source = match wanted.moment {
@@ -270,11 +271,11 @@ async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
     if global.format() == Format::Text {
         print_error("Restoring the archive");
     }
-    let (verified, asked): (Verified, _) = match source {
-        Source::Member(target) => ask(&target, VERIFY, &all, VERIFY_WITHIN).await?,
+    let (verified, asked): (VerifyReport, _) = match source {
+        Source::Member(target) => query_member(&target, VERIFY, &all, VERIFY_WITHIN).await?,
         Source::Archive(settings) => {
             let work = move |progress: &Progress| {
-                Ok(verify::alone(&open(&settings, progress)?, &wanted, &temporary(), all)?)
+                Ok(verify::alone(&open(&settings, progress)?, &wanted, &scratch_directory(), all)?)
             };
             (progress::blocking(&Progress::default(), work).await?, None)
         }
@@ -292,7 +293,7 @@ async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
+async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let source = SourceArgs {
         archive: args.url.clone().or(args.source.archive.clone()),
         ..args.source.clone()
@@ -346,45 +347,46 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
 /// Without a path, reads the same objects and keeps nothing.
 fn restore_to(
     settings: &Settings,
-    wanted: &Wanted,
+    wanted: &RestoreTarget,
     path: Option<&Path>,
     progress: &Progress,
-) -> Result<(Chosen, Restored), Failure> {
-    let partial = path.map(begin).transpose()?;
+) -> Result<(SelectedState, RestoreSummary), Failure> {
+    let partial = path.map(create_partial).transpose()?;
     let archive = open(settings, progress)?;
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let Some((partial, path)) = partial.zip(path) else {
-        let restored = kat_archive::restore(&archive, &all, point, &temporary(), &mut io::sink())?;
-        return Ok((Chosen::of(point), restored));
+        let restored =
+            kat_archive::restore(&archive, &all, point, &scratch_directory(), &mut io::sink())?;
+        return Ok((SelectedState::of(point), restored));
     };
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;
     publish(partial, path)?;
-    Ok((Chosen::of(point), restored))
+    Ok((SelectedState::of(point), restored))
 }
 
 /// Restores to a temporary file, for `kat-agent snapshot restore`.
 pub(crate) fn fetch(
     settings: &Settings,
-    wanted: &Wanted,
+    wanted: &RestoreTarget,
     progress: &Progress,
-) -> Result<(Chosen, Fetched), Failure> {
-    let (archive, scratch) = (open(settings, progress)?, temporary());
+) -> Result<(SelectedState, ArchiveSnapshot), Failure> {
+    let (archive, scratch) = (open(settings, progress)?, scratch_directory());
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let certificates = files(&archive, point.timeline)?;
     let file = tempfile::tempfile_in(&scratch.directory)
         .map_err(|why| cannot_write(&scratch.directory, &why))?;
     kat_archive::restore(&archive, &all, point, &scratch, &mut &file)?;
-    Ok((Chosen::of(point), Fetched { file, millis: point.time(), certificates }))
+    Ok((SelectedState::of(point), ArchiveSnapshot { file, millis: point.time(), certificates }))
 }
 
 /// Writes a new key, which only this user can read.
-fn keygen(file: &Path, global: &Global) -> Result<(), Failure> {
+fn keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     let key = kat_archive::new_key().expect("the program has the archive");
-    let partial = begin(file)?;
+    let partial = create_partial(file)?;
     partial.file().write_all(key.as_bytes()).map_err(|why| cannot_write(file, &why))?;
     publish(partial, file)?;
     match global.format() {
@@ -397,7 +399,7 @@ fn keygen(file: &Path, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-fn begin(path: &Path) -> Result<Partial, Report> {
+fn create_partial(path: &Path) -> Result<PartialFile, Report> {
     if path == Path::new("-") {
         return Err(Report::usage("this cannot be written to standard output", "name a file"));
     }
@@ -405,10 +407,10 @@ fn begin(path: &Path) -> Result<Partial, Report> {
         let what = format!("{} exists already", quoted(path));
         return Err(Kind::FILE_EXISTS.report(what, "name another file, or move that one away"));
     }
-    Partial::create(with_suffix(path, ".partial")).map_err(|why| cannot_write(path, &why))
+    PartialFile::create(with_suffix(path, ".partial")).map_err(|why| cannot_write(path, &why))
 }
 
-fn publish(partial: Partial, path: &Path) -> Result<(), Report> {
+fn publish(partial: PartialFile, path: &Path) -> Result<(), Report> {
     let published = partial.file().sync_all().and_then(|()| partial.publish(path));
     published.map_err(|why| cannot_write(path, &why))
 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::global::{Format, Global, block_on, print, print_error};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error};
 use crate::rotate_ca::{self, RotateArgs, publish_certificates};
 use crate::table::table;
 use crate::token::duration;
 use kat_node::{
-    Cause, ClientFiles, Laggard, Revoked, issue_certificate, list_certificates, local_node,
+    ClientFiles, LagCause, LaggingMember, RevocationResult, issue_certificate, list_certificates,
+    local_node,
 };
 use kat_proto::units;
 use kat_server::errors::{Failure, Kind, Report, quoted};
@@ -92,7 +93,7 @@ enum CertCommand {
 }
 
 /// Runs a command about certificates.
-pub(crate) fn run(args: &CertArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &CertArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let FileArgs { out, ttl } = &args.files;
     let has_flags = out.is_some() || ttl.is_some();
     match (&args.name, &args.command) {
@@ -130,7 +131,7 @@ fn issue(
     name: &str,
     out: Option<&Path>,
     ttl: Option<Duration>,
-    global: &Global,
+    global: &GlobalArgs,
 ) -> Result<(), Failure> {
     let issued = issue_certificate(global.inputs(), name, out.unwrap_or(Path::new(".")), ttl)?;
     block_on(publish_certificates(global.inputs()))?;
@@ -154,7 +155,7 @@ fn issue(
     Ok(())
 }
 
-fn list(global: &Global) -> Result<(), Failure> {
+fn list(global: &GlobalArgs) -> Result<(), Failure> {
     let is_current = block_on(publish_certificates(global.inputs()))?;
     let (rows, exposed_to) = list_certificates(global.inputs())?;
     if !is_current {
@@ -176,14 +177,15 @@ fn list(global: &Global) -> Result<(), Failure> {
 }
 
 /// Revokes all certificates of a name. Fails if a running node still accepts them.
-fn revoke(name: &str, global: &Global) -> Result<(), Failure> {
-    let revoked: Revoked = block_on(local_node(global.inputs())?.post("/certs/revoke", &name))??;
+fn revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
+    let revoked: RevocationResult =
+        block_on(local_node(global.inputs())?.post("/certs/revoke", &name))??;
     let name = name.escape_debug();
-    if revoked.pending.iter().any(|laggard| laggard.cause != Cause::Silent) {
+    if revoked.pending.iter().any(|laggard| laggard.cause != LagCause::Silent) {
         let what = format!("{name} is revoked, but not every node refuses it yet");
         let fix = "a node enforces it once it runs this version and has caught up; run the same \
                    command to check";
-        let why = Laggard::lines(&revoked.pending);
+        let why = LaggingMember::lines(&revoked.pending);
         return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
     }
     if global.format() == Format::Json {

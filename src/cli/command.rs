@@ -13,7 +13,7 @@ use crate::dashboard::{self, DashboardArgs};
 use crate::du::{self, DuArgs};
 use crate::env::{self, EnvArgs};
 use crate::etcd;
-use crate::global::{Global, print_error};
+use crate::global::{GlobalArgs, print_error};
 use crate::history::{self, HistoryArgs};
 use crate::init::{self, InitArgs};
 use crate::join::{self, JoinArgs};
@@ -51,7 +51,7 @@ const EXAMPLES: &str = "Examples:
 )]
 pub(crate) struct CommandLine {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -112,7 +112,7 @@ enum Command {
 }
 
 /// Suggests the kat command for a subcommand known from other programs, such as `backup`.
-fn meant(words: &[String]) -> Option<&'static str> {
+fn suggest_command(words: &[String]) -> Option<&'static str> {
     match (words.get(1)?.as_str(), words.get(2).map(String::as_str)) {
         ("restore", _) => {
             Some("kat-agent snapshot restore FILE, or kat-agent archive restore --to FILE")
@@ -147,7 +147,7 @@ pub fn main() -> ExitCode {
         Err(help) => {
             // An error means that the terminal is closed.
             help.print().ok();
-            if let Some(command) = meant(&words).filter(|_| help.use_stderr()) {
+            if let Some(command) = suggest_command(&words).filter(|_| help.use_stderr()) {
                 print_error(format!("\ntip: the command for that is: {command}"));
             }
             return ExitCode::from(u8::try_from(help.exit_code()).unwrap_or(2));

@@ -10,11 +10,11 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
-use crate::global::{Format, Global, block_on, escaped};
+use crate::global::{Format, GlobalArgs, block_on, escaped};
 use kat_node::{Paths, apply_config, choose_paths, remember};
 use kat_server::config::{
-    Change, Changes, Config, ConfigSource, Difference, EXAMPLE, Effect, Inputs, Invalid, Kind,
-    Override, Problem, Purpose, load, schema,
+    Change, ChangeTiming, Changes, Config, ConfigSource, Difference, EXAMPLE, Inputs,
+    InvalidConfig, Override, Problem, ProblemKind, Purpose, load, schema,
 };
 use kat_server::errors::Failure;
 
@@ -49,7 +49,7 @@ const SCHEMA: &str = "Example:
 ";
 
 /// The exit code of `apply` if a field was refused; the other fields were applied.
-const REFUSED: u8 = 12;
+const EXIT_REFUSED: u8 = 12;
 
 /// The arguments of `kat-agent config`.
 #[derive(Args, Debug)]
@@ -112,7 +112,7 @@ pub(crate) struct Output {
 }
 
 /// Runs a command of `kat-agent config`.
-pub(crate) fn run(args: &ConfigArgs, global: &Global) -> ExitCode {
+pub(crate) fn run(args: &ConfigArgs, global: &GlobalArgs) -> ExitCode {
     let inputs = global.inputs();
     // An error in the file is reported by the command itself.
     let inputs = match args.command {
@@ -150,9 +150,12 @@ fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Outp
     let config = load(&inputs.of_file(file.map(ConfigSource::of_flag)))?;
     let Some(source) = &config.source else {
         let fix = "kat-agent config example > cluster.kat   writes a file to start from";
-        return Err(
-            Invalid::from(Problem::new(Kind::NOTHING, "no cluster.kat was found", fix)).into()
-        );
+        return Err(InvalidConfig::from(Problem::new(
+            ProblemKind::NOTHING,
+            "no cluster.kat was found",
+            fix,
+        ))
+        .into());
     };
     if format == Format::Json {
         let (notes, reserved) = (&config.notes, config.reserved());
@@ -186,7 +189,7 @@ fn apply(
         Format::Text => changes_text(&changes, is_dry_run),
         Format::Json => format!("{}\n", json!(changes)),
     };
-    Ok(Output { exit: if changes.refused.is_empty() { 0 } else { REFUSED }, ..out(text) })
+    Ok(Output { exit: if changes.refused.is_empty() { 0 } else { EXIT_REFUSED }, ..out(text) })
 }
 
 /// Describes each changed field and when it takes effect, and each rejected field.
@@ -214,7 +217,7 @@ fn changes_text(changes: &Changes, is_dry_run: bool) -> String {
     if changed.iter().any(|change| change.field == "prefixQuotas") {
         line("Nodes of 0.2.0 enforce no quotas of prefixes; the status names them.".to_owned());
     }
-    let needs_restart = changed.iter().any(|change| change.effect == Effect::Restart);
+    let needs_restart = changed.iter().any(|change| change.effect == ChangeTiming::Restart);
     if is_dry_run {
         line("Nothing was changed: this was a dry run.".to_owned());
     } else if needs_restart {

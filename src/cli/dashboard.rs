@@ -8,10 +8,10 @@ use serde_json::json;
 
 use crate::endpoints::EndpointArgs;
 use crate::env;
-use crate::global::{Format, Global, block_on, print, print_error};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error};
 use kat_node::{Verdict, direct_fixes, serve_dashboard};
 use kat_server::errors::Failure;
-use kat_server::process::{SecondSignal, Stop};
+use kat_server::process::{SecondSignal, StopSignal};
 
 const EXAMPLES: &str = "Examples:
   kat-agent dashboard --endpoints 127.0.0.1:2379   the page of drop-in members, or of stock etcd
@@ -34,7 +34,7 @@ pub(crate) struct DashboardArgs {
 }
 
 /// Prints the URL of the page, and serves it until a signal.
-pub(crate) fn run(args: &DashboardArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
     let on_ready = |url: &str| match global.format() {
         Format::Text => {
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &DashboardArgs, global: &Global) -> Result<(), Failure> 
         direct_fixes(verdict, &credentials, &|all| env::variables(all, &own).ok());
     });
     block_on(async {
-        let stop = Stop::listen(SecondSignal::Exits)?;
+        let stop = StopSignal::listen(SecondSignal::Exits)?;
         serve_dashboard(target, direct, args.listen, stop.token.clone(), on_ready).await
     })?
 }

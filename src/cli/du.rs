@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Global, block_on};
+use crate::global::{GlobalArgs, block_on};
 use crate::table::table;
 use kat_core::store::key_text;
 use kat_proto::units::{duration, size};
@@ -43,7 +43,7 @@ pub(crate) struct DuArgs {
 }
 
 /// Queries one member for the sizes of its prefixes, and prints them.
-pub(crate) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &DuArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
     let prefix = args.prefix.as_deref().map(with_raw_bytes).unwrap_or_default();
     let arguments = Arguments { prefix, limit: Some(args.limit.into()) };

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::global::{Global, environment};
+use crate::global::{GlobalArgs, environment};
 use crate::password;
-use kat_node::admin::{Login, Remote, Target};
+use kat_node::admin::{Login, QueryTarget, RemoteCluster};
 use kat_node::place_of;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::units::parse_duration;
-use kat_server::config::Kind as ConfigKind;
+use kat_server::config::ProblemKind as ConfigKind;
 use kat_server::dropin::{client_variables, parse_boolean};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::migration::TlsFiles;
 use kat_wire::api::{ClientTls, TlsOptions};
 
 /// etcdctl's default endpoint and timeouts.
-const ENDPOINT: &str = "127.0.0.1:2379";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -88,25 +88,25 @@ impl std::fmt::Debug for EndpointArgs {
 }
 
 /// The merged values of the connection flags and their `ETCDCTL_*` variables, by flag name.
-struct Values(BTreeMap<&'static str, String>);
+struct ConnectionValues(BTreeMap<&'static str, String>);
 
 impl EndpointArgs {
     /// Returns the members that the flags or the variables name, or else the node of this machine.
-    pub(crate) fn target(&self, global: &Global) -> Result<Target, Failure> {
+    pub(crate) fn target(&self, global: &GlobalArgs) -> Result<QueryTarget, Failure> {
         if let Some(remote) = self.remote(global)? {
-            return Ok(Target::Remote(Arc::new(remote)));
+            return Ok(QueryTarget::Remote(Arc::new(remote)));
         }
         let node = place_of(global.inputs()).and_then(|place| place.node());
-        node.map(Target::Node).map_err(with_endpoints_hint)
+        node.map(QueryTarget::Node).map_err(with_endpoints_hint)
     }
 
     /// Returns the member on etcdctl's default endpoint.
-    pub(crate) fn default_target(&self) -> Result<Target, Report> {
-        Ok(Target::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
+    pub(crate) fn default_target(&self) -> Result<QueryTarget, Report> {
+        Ok(QueryTarget::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
     }
 
     /// Returns the members that the flags or the variables name; `None` means the local node.
-    pub(crate) fn remote(&self, global: &Global) -> Result<Option<Remote>, Failure> {
+    pub(crate) fn remote(&self, global: &GlobalArgs) -> Result<Option<RemoteCluster>, Failure> {
         let environment = self.environment()?;
         let means_node = || {
             let inputs = global.inputs();
@@ -130,7 +130,7 @@ impl EndpointArgs {
     /// Returns the members for a command that never uses the local node and has no default
     /// endpoint. A flag overrides its variable, because earlier releases of that command read no
     /// variables.
-    pub(crate) fn named_members(&self) -> Result<Remote, Report> {
+    pub(crate) fn named_members(&self) -> Result<RemoteCluster, Report> {
         let mut environment = self.environment()?;
         for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
             environment.remove(&variable(name));
@@ -207,7 +207,7 @@ impl EndpointArgs {
         self.password_file.is_some() || self.flags().iter().any(|(_, value)| value.is_some())
     }
 
-    fn values(&self, environment: &BTreeMap<String, String>) -> Result<Values, Report> {
+    fn values(&self, environment: &BTreeMap<String, String>) -> Result<ConnectionValues, Report> {
         let mut values = BTreeMap::new();
         for (name, flag) in self.flags() {
             let variable = variable(name);
@@ -238,7 +238,7 @@ impl EndpointArgs {
             values.remove("auth-jwt-token");
             values.insert("password", password::first_line(file)?);
         }
-        Ok(Values(values))
+        Ok(ConnectionValues(values))
     }
 }
 
@@ -262,8 +262,8 @@ fn variable(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-impl Values {
-    fn connect(&self) -> Result<Remote, Report> {
+impl ConnectionValues {
+    fn connect(&self) -> Result<RemoteCluster, Report> {
         let trusts_all = self.parse("insecure-skip-tls-verify", parse_boolean, false)?;
         let dial = self.parse("dial-timeout", parse_duration, DIAL_TIMEOUT)?;
         let command = self.parse("command-timeout", parse_duration, COMMAND_TIMEOUT)?;
@@ -287,10 +287,10 @@ impl Values {
                     .because(why));
             }
         };
-        Ok(Remote::new(
+        Ok(RemoteCluster::new(
             urls,
             tls,
-            self.login(password::ask)?,
+            self.login(password::prompt)?,
             has_certificate,
             dial.saturating_add(command),
         ))
@@ -315,7 +315,7 @@ impl Values {
         let fix =
             "name client URLs such as https://10.0.0.1:2379 in --endpoints or ETCDCTL_ENDPOINTS";
         let mut urls = Vec::new();
-        let listed = self.0.get("endpoints").map_or(ENDPOINT, String::as_str);
+        let listed = self.0.get("endpoints").map_or(DEFAULT_ENDPOINT, String::as_str);
         for endpoint in listed.split(',').map(str::trim).filter(|it| !it.is_empty()) {
             let url = match endpoint.split_once(':') {
                 Some((scheme, rest)) if rest.starts_with("//") => {
@@ -375,7 +375,7 @@ mod tests {
         (Line::parse_from(["command"].into_iter().chain(flags)).args, environment)
     }
 
-    fn values(line: &str) -> Result<Values, Report> {
+    fn values(line: &str) -> Result<ConnectionValues, Report> {
         let (args, environment) = parse(line);
         args.values(&environment)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use crate::global::{Format, Global, block_on, print, print_error, print_for_shell};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error, print_for_shell};
 use kat_node::{client_certificate, endpoint, endpoints_of_members, local_node};
 use kat_server::errors::Failure;
 
@@ -51,7 +51,7 @@ enum Shell {
 }
 
 /// Prints the shell commands that set or unset etcdctl's variables.
-pub(crate) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if args.unset {
         print(args.shell.unset());
         return Ok(());
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
 /// Returns etcdctl's variables for this node, or for all members.
 pub(crate) fn variables(
     all: bool,
-    global: &Global,
+    global: &GlobalArgs,
 ) -> Result<Vec<(&'static str, String)>, Failure> {
     let endpoints = match all {
         false => endpoint(global.inputs())?,

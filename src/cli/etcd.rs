@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use crate::global::{block_on, environment, print, print_error};
 use crate::version;
 use kat_server::dropin::{
-    Ended, FlagError, Flags, Settings, help as etcd_help, is_proxy,
+    FlagError, Flags, ProcessExit, Settings, help as etcd_help, is_proxy,
     log_refusal as log_etcd_refusal, proxy_help, run_proxy_until_signal, serve as serve_etcd,
     start_log as start_etcd_log,
 };
@@ -83,9 +83,9 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
     };
     allow_restart(std::env::args_os().skip(1).collect());
     match block_on(serve_etcd(settings)) {
-        Ok(Ended::Failed(exit)) => ExitCode::from(exit),
-        Ok(Ended::Signal(signal)) => end_by_signal(signal),
-        Ok(Ended::Removed) => ExitCode::SUCCESS,
+        Ok(ProcessExit::Failed(exit)) => ExitCode::from(exit),
+        Ok(ProcessExit::Signal(signal)) => end_by_signal(signal),
+        Ok(ProcessExit::Removed) => ExitCode::SUCCESS,
         Err(failure) => {
             print_error(failure);
             ExitCode::FAILURE

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Global, block_on};
+use crate::global::{GlobalArgs, block_on};
 use kat_core::refusals;
 use kat_node::admin::{Connection, cause, lacks_quorum};
 use kat_proto::ids::ClusterId;
@@ -34,7 +34,7 @@ pub(crate) struct FinishArgs {
 }
 
 /// Finishes the migration, and prints whether it was finished before.
-pub(crate) fn run(args: &FinishArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let FinishResponse { cluster_id, was_finished } = block_on(finish(args))??;
     let cluster = ClusterId(cluster_id);
     let text = match was_finished {

@@ -12,12 +12,12 @@ use serde::Serialize;
 use kat_server::config::{ConfigSource, Inputs, Override};
 use kat_server::errors::{Failure, Report};
 use kat_server::log::{flush as flush_log, printable};
-use kat_server::member::status::Asked;
+use kat_server::member::status::PingResponse;
 
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// The cluster configuration file, `-` for standard input
     #[arg(long, short, global = true, value_name = "FILE", env = "KAT_CONFIG")]
     config: Option<PathBuf>,
@@ -60,7 +60,7 @@ impl Format {
     }
 }
 
-impl Global {
+impl GlobalArgs {
     /// The format of results and errors.
     pub(crate) fn format(&self) -> Format {
         if self.json { Format::Json } else { self.output }
@@ -75,7 +75,12 @@ impl Global {
     }
 
     /// Prints a query's result in the chosen format, and names the member that answered, if any.
-    pub(crate) fn show_answer(&self, asked: Option<&Asked>, json: &impl Serialize, text: &str) {
+    pub(crate) fn show_answer(
+        &self,
+        asked: Option<&PingResponse>,
+        json: &impl Serialize,
+        text: &str,
+    ) {
         let Some(asked) = asked else { return self.show(json, text) };
         let mut json = serde_json::json!(json);
         json["asked"] = serde_json::json!(asked);
@@ -88,11 +93,11 @@ impl Global {
     }
 
     /// Returns the flags with `--data-dir` made absolute: `kat-agent etcd` accepts relative paths.
-    pub(crate) fn with_absolute_data_dir(&self) -> Global {
+    pub(crate) fn with_absolute_data_dir(&self) -> GlobalArgs {
         let relative = self.data_dir.as_ref().filter(|path| !path.starts_with('/'));
         let absolute = relative.and_then(|path| std::fs::canonicalize(path).ok());
         let absolute = absolute.and_then(|path| path.into_os_string().into_string().ok());
-        Global { data_dir: absolute.or_else(|| self.data_dir.clone()), ..self.clone() }
+        GlobalArgs { data_dir: absolute.or_else(|| self.data_dir.clone()), ..self.clone() }
     }
 
     /// Returns the global flags as arguments for a restart; `None` if the configuration comes from

@@ -7,11 +7,11 @@ use tokio::task::block_in_place;
 
 use crate::du::with_raw_bytes;
 use crate::endpoints::EndpointArgs;
-use crate::global::{Global, block_on};
-use crate::source::{Source, SourceArgs, ask, open, temporary};
+use crate::global::{GlobalArgs, block_on};
+use crate::source::{Source, SourceArgs, open, query_member, scratch_directory};
 use crate::table::table;
 use kat_archive::history::{Arguments, QUERY, Report, Row, history};
-use kat_archive::{Moment, Past, short_time};
+use kat_archive::{HistoryReader, Moment, short_time};
 use kat_node::Progress;
 use kat_server::errors::Failure;
 
@@ -60,18 +60,24 @@ pub(crate) struct HistoryArgs {
 }
 
 /// Queries a member or reads the archive, and prints the matching revisions.
-pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &HistoryArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &HistoryArgs { prefix, since, until, diff, limit, .. } = args;
     let (key, client) = (with_raw_bytes(&args.target), args.client.clone());
     let arguments = Arguments { key, prefix, since, until, client, diff, limit: limit.into() };
     let (report, asked) = block_on(async {
         Ok::<(Report, _), Failure>(match args.source.choose(&args.endpoints, global).await? {
-            Source::Member(target) => ask(&target, QUERY, &arguments, ANSWER_WITHIN).await?,
+            Source::Member(target) => {
+                query_member(&target, QUERY, &arguments, ANSWER_WITHIN).await?
+            }
             Source::Archive(settings) => block_in_place(|| {
                 let archive = open(&settings, &Progress::default())?;
                 let timeline = args.source.within.timeline.clone();
                 history(
-                    &Past::of_archive(archive, (timeline, arguments.reach()), temporary())?,
+                    &HistoryReader::of_archive(
+                        archive,
+                        (timeline, arguments.reach()),
+                        scratch_directory(),
+                    )?,
                     &arguments,
                 )
                 .map(|report| (report, None))

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::global::{Global, block_on, print};
+use crate::global::{GlobalArgs, block_on, print};
 use crate::node_args::{NodeArgs, greet_when_ready};
 use kat_node::{init, plan};
 use kat_server::config::Purpose;
@@ -28,7 +28,7 @@ pub(crate) struct InitArgs {
 }
 
 /// Creates a cluster, or runs the node of an existing one, until the process is asked to stop.
-pub(crate) fn run(args: &InitArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut inputs = args.node.inputs(global)?;
     inputs.port_offset = args.port_offset;
     if args.dry_run {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::global::{Global, block_on, print};
-use crate::node_args::{Description, greet_when_ready};
+use crate::global::{GlobalArgs, block_on, print};
+use crate::node_args::{NodeIdentityArgs, greet_when_ready};
 use kat_node::{
     JoinProgress, JoinRequest, OnJoinProgress, join as join_cluster, join_and_exit, read_secret,
     unreadable_token,
@@ -27,7 +27,7 @@ const EXAMPLES: &str = "Examples:
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// The terminal column at which the duration of each join step is printed.
-const WIDTH: usize = 48;
+const DURATION_COLUMN: usize = 48;
 
 /// `kat-agent join ...`
 #[derive(Args, Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
-    node: Description,
+    node: NodeIdentityArgs,
     /// Added to every port; for a second node on one machine, which also needs --node-name and
     /// --data-dir
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -61,7 +61,7 @@ pub(crate) struct JoinArgs {
 }
 
 /// Joins a cluster, and runs the node until the process is asked to stop, or until it has joined.
-pub(crate) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut inputs = args.node.inputs(global)?;
     inputs.port_offset = args.port_offset;
     let token = match (&args.token, &args.token_file) {
@@ -78,17 +78,17 @@ pub(crate) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
         is_dry_run: args.dry_run,
     };
     match args.exit && !args.dry_run {
-        true => block_on(join_and_exit(inputs, request, tell()))?,
+        true => block_on(join_and_exit(inputs, request, progress_printer()))?,
         false => {
             args.node.allow_restart(global);
-            block_on(join_cluster(inputs, request, tell(), greet_when_ready()))?
+            block_on(join_cluster(inputs, request, progress_printer(), greet_when_ready()))?
         }
     }
 }
 
 /// Returns a callback that prints the join's steps. On a terminal, each progress line overwrites
 /// the previous line.
-fn tell() -> OnJoinProgress {
+fn progress_printer() -> OnJoinProgress {
     let is_terminal = stdout().is_terminal();
     // When progress was last printed.
     let last: Mutex<Option<Instant>> = Mutex::default();
@@ -109,7 +109,7 @@ fn tell() -> OnJoinProgress {
                 }
             }
             JoinProgress::Done(what, took) => {
-                print(format_args!("{what:<WIDTH$}{:>7.2} s", took.as_secs_f64()));
+                print(format_args!("{what:<DURATION_COLUMN$}{:>7.2} s", took.as_secs_f64()));
                 *last = None;
             }
             JoinProgress::Note(text) => {

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::confirm::{confirm, read_line};
-use crate::global::{Format, Global, block_on, print};
+use crate::global::{Format, GlobalArgs, block_on, print};
 use kat_node::{Removal, remove_member};
 use kat_server::errors::Failure;
 use kat_server::log::printable;
@@ -39,7 +39,7 @@ enum MemberCommand {
 }
 
 /// Shows the fault tolerance that would remain, asks for confirmation, and removes the member.
-pub(crate) fn run(args: &MemberArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &MemberArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let MemberCommand::Remove { name, dry_run, confirm: name_given } = &args.command;
     let inputs = global.inputs();
     let plan = block_on(remove_member(inputs.clone(), name, true))??;

@@ -6,11 +6,11 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::finish::{self, FinishArgs};
-use crate::global::{Format, Global, block_on, print};
+use crate::global::{Format, GlobalArgs, block_on, print};
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Report};
 use kat_server::log::printable;
-use kat_server::migration::{self, Checked, Excess, Returned, TlsFiles};
+use kat_server::migration::{self, QuotaExcess, RevertedMember, TakeoverCheck, TlsFiles};
 
 const EXAMPLES: &str = "Examples:
   kat-agent migrate check --data-dir /var/lib/etcd    can kat take over this stopped etcd?
@@ -73,7 +73,7 @@ struct CheckArgs {
 }
 
 /// Runs a subcommand, and prints its result.
-pub(crate) fn run(args: &MigrateArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &MigrateArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let data_dir = || {
         let missing =
             || Report::usage("the command needs --data-dir", "name etcd's data directory");
@@ -98,9 +98,16 @@ pub(crate) fn run(args: &MigrateArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_checked(checked: &Checked, format: Format) {
-    let Checked { identity, cluster_version, revision, disk_bytes, free_bytes, seconds, others } =
-        checked;
+fn print_checked(checked: &TakeoverCheck, format: Format) {
+    let TakeoverCheck {
+        identity,
+        cluster_version,
+        revision,
+        disk_bytes,
+        free_bytes,
+        seconds,
+        others,
+    } = checked;
     let (cluster, member) = (identity.cluster.to_string(), identity.member.to_string());
     if format == Format::Json {
         let others = others.iter().map(|(id, name, program)| {
@@ -135,19 +142,22 @@ fn release(cluster_version: &str) -> Option<&str> {
     cluster_version.strip_suffix(".0").filter(|it| *it != "3.0")
 }
 
-fn print_returned(returned: Option<&Returned>, format: Format) {
+fn print_returned(returned: Option<&RevertedMember>, format: Format) {
     match (returned, format) {
         (None, Format::Json) => print(json!({"changed": false})),
         (None, Format::Text) => print("The data directory belongs to etcd already."),
-        (Some(Returned { identity, cluster_version, applied, wal_dir, excess }), Format::Json) => {
+        (
+            Some(RevertedMember { identity, cluster_version, applied, wal_dir, excess }),
+            Format::Json,
+        ) => {
             print(json!({
                 "changed": true, "cluster_id": identity.cluster.to_string(),
                 "member_id": identity.member.to_string(), "cluster_version": cluster_version,
                 "applied_index": applied.0, "wal_dir": wal_dir.to_string_lossy(),
-                "needed_quota_bytes": excess.as_ref().map(Excess::needed_quota),
+                "needed_quota_bytes": excess.as_ref().map(QuotaExcess::needed_quota),
             }));
         }
-        (Some(Returned { identity, cluster_version, wal_dir, excess, .. }), Format::Text) => {
+        (Some(RevertedMember { identity, cluster_version, wal_dir, excess, .. }), Format::Text) => {
             let (member, wal_dir) = (identity.member, wal_dir.display());
             let version = cluster_version.as_deref().and_then(release);
             print(format!("Member {member} belongs to etcd again; its WAL is in {wal_dir}."));

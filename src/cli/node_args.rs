@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use crate::global::{Global, block_on, print};
+use crate::global::{GlobalArgs, block_on, print};
 use crate::password;
-use kat_node::{OnReady, Ready, RemoteStore, with_external_store};
+use kat_node::{OnReady, ReadyInfo, RemoteStore, with_external_store};
 use kat_server::config::{Inputs, Override, Purpose};
 use kat_server::errors::{Failure, quoted};
 use kat_server::migration::TlsFiles;
 use kat_server::process::allow_restart;
 
 /// The help heading for the flags of a node that uses an external store.
-pub(crate) const EXTERNAL: &str = "External store";
+pub(crate) const EXTERNAL_STORE_HEADING: &str = "External store";
 
 /// What a node is, for `init`, `join` and `run`.
 #[derive(Args, Debug)]
-pub(crate) struct Description {
+pub(crate) struct NodeIdentityArgs {
     /// The name of this node; defaults to its previous name, or else the hostname
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
@@ -36,36 +36,36 @@ pub(crate) struct Description {
 #[derive(Args, Debug)]
 pub(crate) struct NodeArgs {
     #[command(flatten)]
-    description: Description,
+    description: NodeIdentityArgs,
     /// Use the external store at these URLs instead of the embedded one
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "KAT_ENDPOINTS")]
-    #[arg(help_heading = EXTERNAL)]
+    #[arg(help_heading = EXTERNAL_STORE_HEADING)]
     pub(crate) endpoints: Vec<String>,
     /// The CA certificates that verify that store; by default those of the system
-    #[arg(long, value_name = "FILE", requires = "endpoints", help_heading = EXTERNAL)]
+    #[arg(long, value_name = "FILE", requires = "endpoints", help_heading = EXTERNAL_STORE_HEADING)]
     cacert: Option<PathBuf>,
     /// The client certificate for that store
     #[arg(long, value_name = "FILE", requires = "key", requires = "endpoints")]
-    #[arg(help_heading = EXTERNAL)]
+    #[arg(help_heading = EXTERNAL_STORE_HEADING)]
     cert: Option<PathBuf>,
     /// The private key of the client certificate
-    #[arg(long, value_name = "FILE", requires = "cert", help_heading = EXTERNAL)]
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = EXTERNAL_STORE_HEADING)]
     key: Option<PathBuf>,
     /// The user, if that store has authentication enabled
     #[arg(long, value_name = "NAME", requires = "password_file", requires = "endpoints")]
-    #[arg(help_heading = EXTERNAL)]
+    #[arg(help_heading = EXTERNAL_STORE_HEADING)]
     user: Option<String>,
     /// The file with the password, `-` for standard input
-    #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL)]
+    #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL_STORE_HEADING)]
     password_file: Option<PathBuf>,
     /// Accept plaintext over a network
-    #[arg(long, help_heading = EXTERNAL)]
+    #[arg(long, help_heading = EXTERNAL_STORE_HEADING)]
     insecure_plaintext: bool,
 }
 
-impl Description {
+impl NodeIdentityArgs {
     /// Lets the process restart for a repair, as `kat-agent run` with these flags.
-    pub(crate) fn allow_restart(&self, global: &Global) {
+    pub(crate) fn allow_restart(&self, global: &GlobalArgs) {
         let Some(mut arguments) = global.arguments() else { return };
         let name = self.node_name.iter().map(|name| format!("--node-name={name}"));
         let address = self.advertise_address.iter().map(|it| format!("--advertise-address={it}"));
@@ -76,7 +76,7 @@ impl Description {
     }
 
     /// Returns the inputs of the configuration from these flags and the global flags.
-    pub(crate) fn inputs(&self, global: &Global) -> Result<Inputs, Failure> {
+    pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
         let mut inputs = global.inputs();
         inputs.node_name.clone_from(&self.node_name);
         if let Some(address) = &self.advertise_address {
@@ -92,7 +92,7 @@ impl Description {
 
 impl NodeArgs {
     /// Returns the inputs of the configuration from these flags and the global flags.
-    pub(crate) fn inputs(&self, global: &Global) -> Result<Inputs, Failure> {
+    pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
         self.description.allow_restart(global);
         self.description.inputs(global)
     }
@@ -112,7 +112,7 @@ impl NodeArgs {
 /// Prints the cluster and the next commands once the node is ready, if standard output is a
 /// terminal.
 pub(crate) fn greet_when_ready() -> OnReady {
-    Box::new(|ready: &Ready| {
+    Box::new(|ready: &ReadyInfo| {
         if stdout().is_terminal() {
             let (program, path) = (env::current_exe().unwrap_or_default(), env::var_os("PATH"));
             print(greeting(ready, &program, &path.unwrap_or_default()));
@@ -122,8 +122,8 @@ pub(crate) fn greet_when_ready() -> OnReady {
 
 /// Returns the text printed when the node is ready. Its suggested commands work in a shell with
 /// this `PATH`, which may lack kat-agent and etcdctl.
-fn greeting(ready: &Ready, program: &Path, path: &OsStr) -> String {
-    let Ready { cluster, uid, node, client_urls, data_dir } = ready;
+fn greeting(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
+    let ReadyInfo { cluster, uid, node, client_urls, data_dir } = ready;
     let text = format!("\nCluster   {cluster}  (uid {uid})\nNode      {node}\n");
     if client_urls.is_empty() {
         return text;
@@ -151,7 +151,7 @@ mod tests {
 
     /// Returns the greeting of a program in the folder `its bin`, which has these files.
     fn greet(data_dir: Option<&str>, files: &[&str], is_in_path: bool) -> String {
-        let ready = Ready {
+        let ready = ReadyInfo {
             cluster: "home".into(),
             uid: "7f3c".into(),
             node: "node-a".into(),

@@ -15,7 +15,7 @@ const INTERRUPT: u8 = 3;
 /// Reads `--password-file`, and strips trailing line ends.
 pub(crate) fn read(file: &Path) -> Result<String, Report> {
     if file == Path::new("-") && io::stdin().is_terminal() {
-        return ask();
+        return prompt();
     }
     let text = read_secret(file).map_err(|why| {
         let what = format!("cannot read the password from {}: {why}", file.display());
@@ -39,7 +39,7 @@ pub(crate) fn first_line(file: &Path) -> Result<String, Report> {
 }
 
 /// Reads a password from standard input, without echo on a terminal.
-pub(crate) fn ask() -> Result<String, Report> {
+pub(crate) fn prompt() -> Result<String, Report> {
     let stdin = io::stdin();
     let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
     if let Some(before) = &before {

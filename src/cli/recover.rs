@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::confirm::{confirm, read_line};
-use crate::global::{Global, block_on, print};
+use crate::global::{GlobalArgs, block_on, print};
 use kat_node::examine;
 use kat_server::errors::Failure;
 
@@ -28,11 +28,11 @@ pub(crate) struct RecoverArgs {
 }
 
 /// Shows the state of this node, asks for confirmation, and removes the other members.
-pub(crate) fn run(args: &RecoverArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure> {
     block_on(recover(args, global))?
 }
 
-async fn recover(args: &RecoverArgs, global: &Global) -> Result<(), Failure> {
+async fn recover(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let node = examine(global.inputs()).await?;
     let next = format!("Next         {}", node.next);
     print(&node.summary);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Command, CommandFactory as _};
 
 use crate::command::CommandLine;
-use crate::node_args::EXTERNAL;
+use crate::node_args::EXTERNAL_STORE_HEADING;
 use crate::tests::{files, literals};
 use kat_server::config::field_rows;
 use kat_server::dropin::{flag_rows as etcd_flag_rows, gate_rows as etcd_gate_rows};
@@ -185,7 +185,8 @@ fn the_page_of_commands_equals_the_code() {
     root.build();
     let (global, all) = (arguments(&root, true), commands(&root, ""));
     let connection = ("connection", shared(root.find_subcommand("status").unwrap(), "Connection"));
-    let external = ("external", shared(root.find_subcommand("run").unwrap(), EXTERNAL));
+    let external =
+        ("external", shared(root.find_subcommand("run").unwrap(), EXTERNAL_STORE_HEADING));
     check(
         "docs/cli.md",
         &[("global", global), connection, external, ("commands", all), ("errors", error_codes())],

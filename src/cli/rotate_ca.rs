@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::confirm::{confirm, read_line};
-use crate::global::{Format, Global, block_on, print, print_error};
-use kat_node::{Cause, Goal, Laggard, RotationState, local_node};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error};
+use kat_node::{LagCause, LaggingMember, RotationGoal, RotationState, local_node};
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report};
 
@@ -31,8 +31,8 @@ const PUBLISH_WITHIN: Duration = Duration::from_secs(3);
 /// The timeouts of a rotation step: while members make progress, and while only silent, outdated or
 /// stuck members remain.
 const STEPS_WITHIN: Duration = Duration::from_secs(60);
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const STUCK_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// `kat-agent cert rotate-ca ...`
 #[derive(Args, Debug)]
@@ -50,13 +50,13 @@ pub(crate) struct RotateArgs {
 }
 
 /// Begins or continues the rotation.
-pub(crate) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &RotateArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let go = |goal| block_on(rotate_ca(global.inputs(), goal))?;
     if !args.dry_run {
         // A node that has just come back does not know yet how far the rotation is.
         block_on(publish_certificates(global.inputs()))?;
     }
-    let state = go(Goal::Look)?;
+    let state = go(RotationGoal::Look)?;
     if args.dry_run {
         show(&state, false, global.format());
         return Ok(());
@@ -68,14 +68,14 @@ pub(crate) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
     let report_end = |state: &RotationState| {
         show(state, true, global.format());
         // If this fails, the next command reports the same end again.
-        go(Goal::Reported).ok();
+        go(RotationGoal::Reported).ok();
     };
     if state.is_unreported && !args.keep_old {
         let state = RotationState { clients: Vec::new(), ..state };
         report_end(&state);
         return Ok(check_not_exposed(&state)?);
     }
-    let state = if state.finishes { state } else { go(Goal::TrustBoth)? };
+    let state = if state.finishes { state } else { go(RotationGoal::TrustBoth)? };
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
     if args.keep_old {
         show(&state, false, global.format());
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
         let fix = format!("give them new certificates, or lock them out: {}", report.fix);
         return Err(Report { fix, ..report }.into());
     }
-    let done = go(Goal::DropOld)?;
+    let done = go(RotationGoal::DropOld)?;
     report_end(&RotationState { clients: state.clients, is_unreported: false, ..done });
     Ok(())
 }
@@ -101,33 +101,34 @@ pub(crate) async fn publish_certificates(inputs: Inputs) -> bool {
 }
 
 /// Advances the CA rotation to `goal`, and waits until all members have reached that stage.
-async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationState, Failure> {
+async fn rotate_ca(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, Failure> {
     let (node, begin) = (local_node(inputs)?, Instant::now());
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
     loop {
         let is_reached = match goal {
-            Goal::Look | Goal::Reported => true,
-            Goal::TrustBoth => !state.is_open || state.is_trusted,
-            Goal::DropOld => !state.is_open,
+            RotationGoal::Look | RotationGoal::Reported => true,
+            RotationGoal::TrustBoth => !state.is_open || state.is_trusted,
+            RotationGoal::DropOld => !state.is_open,
         };
         if is_reached {
             return Ok(state);
         }
-        let is_absent =
-            |it: &Laggard| matches!(it.cause, Cause::Silent | Cause::OldVersion | Cause::Stuck);
+        let is_absent = |it: &LaggingMember| {
+            matches!(it.cause, LagCause::Silent | LagCause::OldVersion | LagCause::Stuck)
+        };
         let is_held_up = !state.waiting.is_empty() && state.waiting.iter().all(is_absent);
-        if begin.elapsed() >= if is_held_up { SILENCE_MAX } else { STEPS_WITHIN } {
+        if begin.elapsed() >= if is_held_up { STUCK_MEMBER_TIMEOUT } else { STEPS_WITHIN } {
             let what = "the rotation of the CA is not complete: the old CA is still trusted";
             let fix = "the cluster works meanwhile. When all members are up with this version, \
                        kat-agent cert rotate-ca --dry-run   shows what is left to do";
             let why = match state.waiting.is_empty() {
                 true => "the next step was not committed: is there a quorum?".to_owned(),
-                false => Laggard::lines(&state.waiting),
+                false => LaggingMember::lines(&state.waiting),
             };
             return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
         }
-        sleep(ASK_EVERY).await;
-        state = node.post("/certs/rotate", &Goal::Look).await?;
+        sleep(POLL_EVERY).await;
+        state = node.post("/certs/rotate", &RotationGoal::Look).await?;
     }
 }
 

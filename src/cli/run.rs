@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::global::{Global, block_on};
+use crate::global::{GlobalArgs, block_on};
 use crate::node_args::{NodeArgs, greet_when_ready};
 use kat_node::{run as run_node, run_or_init};
 use kat_server::config::Purpose;
@@ -26,7 +26,7 @@ pub(crate) struct RunArgs {
 }
 
 /// Runs a node until the process is asked to stop.
-pub(crate) fn run(args: &RunArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &RunArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let inputs = args.node.inputs(global)?;
     match args.node.endpoints.is_empty() {
         true if args.init => block_on(run_or_init(inputs, greet_when_ready()))?,

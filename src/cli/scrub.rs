@@ -9,17 +9,17 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, Global, block_on, print_error};
+use crate::global::{Format, GlobalArgs, block_on, print_error};
 use crate::progress;
 use crate::table::table;
 use kat_node::Progress;
-use kat_node::admin::Target;
+use kat_node::admin::QueryTarget;
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log::printable;
-use kat_server::member::scrub::{Arguments, FindingKind, Outcome, QUERY, Standing};
-use kat_server::member::status::Asked;
-use kat_wire::transport::{Answered, Unanswered};
+use kat_server::member::scrub::{Arguments, FindingKind, Outcome, QUERY, ScrubStatus};
+use kat_server::member::status::PingResponse;
+use kat_wire::transport::{MemberAnswer, QueryError};
 
 const EXAMPLES: &str = "Examples:
   kat-agent scrub            all members read their files and compare their stores, now
@@ -57,7 +57,7 @@ struct MemberScrub {
 
 /// The progress of one scrub across all members.
 #[derive(Default)]
-struct Round {
+struct ScrubRound {
     members: Vec<MemberScrub>,
     /// The arguments of the query, which name the members that have no result yet.
     arguments: Arguments,
@@ -66,7 +66,7 @@ struct Round {
 }
 
 /// Runs a scrub, and prints the result of each member.
-pub(crate) fn run(args: &ScrubArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &ScrubArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let (target, progress) = (args.endpoints.target(global)?, Progress::default());
     if global.format() == Format::Text {
         print_error("Scrubbing all members");
@@ -77,14 +77,17 @@ pub(crate) fn run(args: &ScrubArgs, global: &Global) -> Result<(), Failure> {
         &serde_json::json!({ "members": members }),
         text(&members).trim_end(),
     );
-    Ok(judge(&members)?)
+    Ok(check_results(&members)?)
 }
 
 /// Runs a scrub. If the command is stopped, the members continue.
-async fn scrub(target: Target, progress: Progress) -> Result<(Vec<MemberScrub>, Asked), Failure> {
+async fn scrub(
+    target: QueryTarget,
+    progress: Progress,
+) -> Result<(Vec<MemberScrub>, PingResponse), Failure> {
     let work = async {
         let (IgnoredAny, asked) = target.ask_named("ping", &(), QUERY_TIMEOUT).await?;
-        let mut round = Round::default();
+        let mut round = ScrubRound::default();
         round.begin(target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?);
         while !round.arguments.since.is_empty() {
             // The queried member may itself be down for a repair.
@@ -107,16 +110,16 @@ async fn scrub(target: Target, progress: Progress) -> Result<(Vec<MemberScrub>, 
     }
 }
 
-impl Round {
-    fn begin(&mut self, answers: Vec<Answered<Standing>>) {
-        for Answered { member: id, name, answer } in answers {
+impl ScrubRound {
+    fn begin(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
+        for MemberAnswer { member: id, name, answer } in answers {
             let mut error = None;
             match answer {
                 Ok(standing) => {
                     self.arguments.since.insert(id.clone(), standing.now);
                     self.seen.insert(id.clone(), (Instant::now(), 0, 0));
                 }
-                Err(Unanswered::Unsupported) => {}
+                Err(QueryError::Unsupported) => {}
                 Err(why) => error = Some(why.to_string()),
             }
             let name = if name.is_empty() { id.clone() } else { name };
@@ -124,14 +127,14 @@ impl Round {
         }
     }
 
-    fn update(&mut self, answers: Vec<Answered<Standing>>) {
+    fn update(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
         let standings = answers.into_iter().filter_map(|it| Some((it.member, it.answer.ok()?)));
         let mut standings: BTreeMap<_, _> = standings.collect();
         for member in &mut self.members {
             let (since, seen) =
                 (self.arguments.since.get(&member.id), self.seen.get_mut(&member.id));
             let (Some(since), Some((at, done, total))) = (since, seen) else { continue };
-            if let Some(Standing { running, last, .. }) = standings.remove(&member.id) {
+            if let Some(ScrubStatus { running, last, .. }) = standings.remove(&member.id) {
                 *at = Instant::now();
                 member.outcome = last.filter(|last| last.began >= *since);
                 if let Some(running) = running {
@@ -150,7 +153,7 @@ impl Round {
 }
 
 /// Fails unless all members that can scrub have finished, and have found their data intact.
-fn judge(members: &[MemberScrub]) -> Result<(), Report> {
+fn check_results(members: &[MemberScrub]) -> Result<(), Report> {
     let has = |member: &MemberScrub, least: FindingKind| {
         member.outcome.as_ref().and_then(Outcome::gravest).is_some_and(|it| it.kind <= least)
     };

@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 use crate::archive::{fetch, warn_of_loss};
 use crate::confirm::confirm;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
-use crate::global::{Format, Global, block_on, environment, print, print_error};
+use crate::global::{Format, GlobalArgs, block_on, environment, print, print_error};
 use crate::progress;
-use crate::source::{PointArgs, SourceArgs, WithinArgs};
-use kat_archive::{Archive, Settings, Wanted};
+use crate::source::{OpenArchiveArgs, PointArgs, SourceArgs};
+use kat_archive::{Archive, RestoreTarget, Settings};
 use kat_node::{
-    ListedSnapshot, Progress, RestoreOptions, RestorePlan, Saved, Target, list_snapshots,
-    plan_from, save_remote, save_with_warning, upload_snapshot,
+    ListedSnapshot, Progress, RestoreOptions, RestorePlan, SavedSnapshot, SnapshotTarget,
+    list_snapshots, plan_from, save_remote, save_with_warning, upload_snapshot,
 };
 use kat_proto::units::{duration, size};
 use kat_server::dropin::upload_path;
@@ -125,11 +125,11 @@ struct RestoreArgs {
     #[command(flatten)]
     point: PointArgs,
     #[command(flatten)]
-    within: WithinArgs,
+    within: OpenArchiveArgs,
 }
 
 /// Runs a command of `kat-agent snapshot`.
-pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &SnapshotArgs, global: &GlobalArgs) -> Result<(), Failure> {
     match &args.command {
         SnapshotCommand::Save { file, transfer, endpoints } => {
             // Hashing and writing compete with the running node, whose clients have priority.
@@ -167,7 +167,7 @@ async fn save(
     file: Option<&Path>,
     is_transfer: bool,
     endpoints: &EndpointArgs,
-    global: &Global,
+    global: &GlobalArgs,
 ) -> Result<(), Failure> {
     let is_stdout = is_transfer || file == Some(Path::new("-"));
     let target = match file {
@@ -175,15 +175,15 @@ async fn save(
             let fix = "name a file, or send the output to one; run kubectl exec without -t";
             return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
         }
-        _ if is_transfer => Target::Stream(Box::new(Gzip)),
+        _ if is_transfer => SnapshotTarget::Stream(Box::new(Gzip)),
         _ if is_stdout => {
             if environment().contains_key("KUBERNETES_SERVICE_HOST") {
                 print_error(MAY_BE_CUT);
             }
-            Target::Stream(Box::new(stdout()))
+            SnapshotTarget::Stream(Box::new(stdout()))
         }
-        Some(file) => Target::File(file.to_owned()),
-        None => Target::Backups,
+        Some(file) => SnapshotTarget::File(file.to_owned()),
+        None => SnapshotTarget::Backups,
     };
     let progress = Progress::default();
     // Like --data-dir, this variable names the directory of a stopped member.
@@ -208,7 +208,7 @@ async fn save(
     }
     let may_be_drop_in = is_remote || warning.is_some();
     let other = if may_be_drop_in { "as docs/backups.md says; on a node: " } else { "" };
-    let Some(Saved { file, bytes, revision }) = saved else { return Ok(()) };
+    let Some(SavedSnapshot { file, bytes, revision }) = saved else { return Ok(()) };
     match global.format() {
         Format::Json => {
             let file = file.to_string_lossy();
@@ -217,7 +217,7 @@ async fn save(
             );
         }
         Format::Text => {
-            print(format!("Saved     {}", shown(&file)));
+            print(format!("Saved     {}", printable_path(&file)));
             print(format!("Revision  {revision}, {}", size(bytes)));
             let file = printable(&quoted(&file)).into_owned();
             print(format!("Restore   {other}kat-agent snapshot restore {file}"));
@@ -226,7 +226,7 @@ async fn save(
     Ok(())
 }
 
-async fn list(global: &Global) -> Result<(), Failure> {
+async fn list(global: &GlobalArgs) -> Result<(), Failure> {
     let (inputs, format) = (global.inputs(), global.format());
     let work = move |progress: &Progress| {
         let mut found = Vec::new();
@@ -245,7 +245,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     match format {
         Format::Json => print(json!({ "directory": directory, "snapshots": found })),
         Format::Text if found.is_empty() => {
-            print_error(format!("there are no backups in {}", shown(&directory)));
+            print_error(format!("there are no backups in {}", printable_path(&directory)));
         }
         Format::Text => {}
     }
@@ -272,7 +272,7 @@ fn unchecked(report: &Report) -> String {
     report.why.as_ref().map_or(report.what.clone(), |why| format!("{}: {why}", report.what))
 }
 
-fn shown(path: &Path) -> String {
+fn printable_path(path: &Path) -> String {
     printable(&path.to_string_lossy()).into_owned()
 }
 
@@ -304,7 +304,7 @@ fn to_json(snapshot: &ListedSnapshot) -> Value {
     })
 }
 
-async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
+async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &RestoreArgs { dry_run, skip_hash_check, .. } = args;
     let options = RestoreOptions { file: args.file.clone(), skip_hash_check, dry_run };
     if global.data_dir().is_none()
@@ -362,7 +362,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
         return Ok(());
     }
     if let Some(old) = restored.old {
-        print(format!("\nThe old store is kept in {}", shown(&old)));
+        print(format!("\nThe old store is kept in {}", printable_path(&old)));
     }
     print(format!("This node is a cluster of one now.\nNext         {}", restored.next));
     print("             kat-agent token create   lets another node join");
@@ -374,7 +374,7 @@ async fn upload(
     args: &RestoreArgs,
     options: RestoreOptions,
     path: PathBuf,
-    global: &Global,
+    global: &GlobalArgs,
 ) -> Result<(), Failure> {
     if args.above_revision.or(args.bump_revision).is_some() || archive(args, global)?.is_some() {
         let fix = "name only a snapshot; for an archive, set the chart's archive.restore";
@@ -392,7 +392,10 @@ async fn upload(
 
 /// Returns the archive's settings and the state to restore, if the argument is a URL or an archive
 /// directory; `None` if the argument is a snapshot file.
-fn archive(args: &RestoreArgs, global: &Global) -> Result<Option<(Settings, Wanted)>, Failure> {
+fn archive(
+    args: &RestoreArgs,
+    global: &GlobalArgs,
+) -> Result<Option<(Settings, RestoreTarget)>, Failure> {
     let (text, wanted) = (args.file.to_string_lossy(), args.point.wanted(&args.within));
     let is_url = text.contains("://") && !args.file.exists();
     if !is_url && !Archive::is_in(&args.file) {

@@ -11,14 +11,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Global, environment, print_error};
-use kat_archive::{Archive, Error, Key, Moment, Scratch, Settings, VARIABLES, Wanted};
+use crate::global::{GlobalArgs, environment, print_error};
+use kat_archive::{Archive, Error, Key, Moment, RestoreTarget, Scratch, Settings, VARIABLES};
 use kat_core::store::unquoted;
-use kat_node::admin::Target;
+use kat_node::admin::QueryTarget;
 use kat_node::{Progress, place_of};
 use kat_server::errors::{Failure, Kind, Report};
-use kat_server::member::archive::{STANDING, Standing};
-use kat_server::member::status::Asked;
+use kat_server::member::archive::{ArchiveState, STANDING};
+use kat_server::member::status::PingResponse;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
@@ -29,12 +29,12 @@ pub(crate) struct SourceArgs {
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
     #[command(flatten)]
-    pub(crate) within: WithinArgs,
+    pub(crate) within: OpenArchiveArgs,
 }
 
 /// The flags that open an archive.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct WithinArgs {
+pub(crate) struct OpenArchiveArgs {
     /// The key of the archive; or KAT_ARCHIVE_KEY_FILE
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<String>,
@@ -57,13 +57,13 @@ pub(crate) struct PointArgs {
 
 /// The way a command reads the archive: through a member, or directly.
 pub(crate) enum Source {
-    Member(Target),
+    Member(QueryTarget),
     Archive(Settings),
 }
 
 impl PointArgs {
-    pub(crate) fn wanted(&self, within: &WithinArgs) -> Wanted {
-        Wanted {
+    pub(crate) fn wanted(&self, within: &OpenArchiveArgs) -> RestoreTarget {
+        RestoreTarget {
             moment: self.at.or(self.revision.map(Moment::Revision)),
             timeline: within.timeline.clone(),
         }
@@ -72,12 +72,12 @@ impl PointArgs {
 
 impl SourceArgs {
     /// Returns the archive's settings from the flags, the environment or the node, in that order.
-    pub(crate) fn settings(&self, global: &Global) -> Result<Settings, Failure> {
+    pub(crate) fn settings(&self, global: &GlobalArgs) -> Result<Settings, Failure> {
         let fix = "name it with --archive URL or KAT_ARCHIVE";
         Ok(self.find(global)?.ok_or_else(|| Report::usage("no archive is configured here", fix))?)
     }
 
-    fn find(&self, global: &Global) -> Result<Option<Settings>, Failure> {
+    fn find(&self, global: &GlobalArgs) -> Result<Option<Settings>, Failure> {
         let global = global.with_absolute_data_dir();
         let place = place_of(global.inputs()).ok();
         let of_node = place.as_ref().and_then(|place| place.config.spec.member_settings().archive);
@@ -119,15 +119,15 @@ impl SourceArgs {
     pub(crate) async fn member(
         &self,
         endpoints: &EndpointArgs,
-        global: &Global,
-    ) -> Result<Target, Failure> {
+        global: &GlobalArgs,
+    ) -> Result<QueryTarget, Failure> {
         let no_target = match endpoints.target(global) {
             Ok(target) => return Ok(target),
             Err(failure) => failure,
         };
         let Some(named) = self.named()? else { return Err(no_target) };
         let Ok(target) = endpoints.default_target() else { return Err(no_target) };
-        let standing = target.ask::<_, Standing>(STANDING, &(), ANSWER_WITHIN).await;
+        let standing = target.ask::<_, ArchiveState>(STANDING, &(), ANSWER_WITHIN).await;
         if standing.is_ok_and(|it| it.url == named.location.to_string()) {
             Ok(target)
         } else {
@@ -140,13 +140,13 @@ impl SourceArgs {
     pub(crate) async fn choose(
         &self,
         endpoints: &EndpointArgs,
-        global: &Global,
+        global: &GlobalArgs,
     ) -> Result<Source, Failure> {
         if self.archive.is_some() || self.within.timeline.is_some() {
             return self.settings(global).map(Source::Archive);
         }
         let failure = match self.member(endpoints, global).await {
-            Ok(target) => match target.ask::<_, Standing>(STANDING, &(), ANSWER_WITHIN).await {
+            Ok(target) => match target.ask::<_, ArchiveState>(STANDING, &(), ANSWER_WITHIN).await {
                 Ok(_) => return Ok(Source::Member(target)),
                 Err(failure) if failure.exit() == Kind::UNREACHABLE.exit() => failure,
                 Err(failure) => return Err(failure),
@@ -162,12 +162,12 @@ impl SourceArgs {
 
 /// Sends a member a query that reads the archive or the history. Returns the answer, and which
 /// member gave it.
-pub(crate) async fn ask<A: DeserializeOwned>(
-    target: &Target,
+pub(crate) async fn query_member<A: DeserializeOwned>(
+    target: &QueryTarget,
     name: &str,
     arguments: &impl Serialize,
     limit: Duration,
-) -> Result<(A, Option<Asked>), Failure> {
+) -> Result<(A, Option<PingResponse>), Failure> {
     let (answer, asked) = target.ask_named::<_, Result<A, Error>>(name, arguments, limit).await?;
     Ok((answer?, Some(asked)))
 }
@@ -182,7 +182,7 @@ pub(crate) fn open(settings: &Settings, progress: &Progress) -> Result<Archive, 
 
 /// Chooses the directory for temporary files, which are as large as a store. `/var/tmp` is
 /// preferred, because `/tmp` is often in memory.
-pub(crate) fn temporary() -> Scratch {
+pub(crate) fn scratch_directory() -> Scratch {
     let large =
         Some(PathBuf::from("/var/tmp")).filter(|it| env::var_os("TMPDIR").is_none() && it.is_dir());
     Scratch { directory: large.unwrap_or_else(env::temp_dir), reserve: 0 }

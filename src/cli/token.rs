@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::global::{Format, Global, block_on, print, print_error};
+use crate::global::{Format, GlobalArgs, block_on, print, print_error};
 use crate::table::table;
 use kat_node::{NewToken, TokenRow, create_token, delete_token, list_tokens};
 use kat_proto::units::parse_duration;
@@ -62,7 +62,7 @@ enum TokenCommand {
 }
 
 /// Runs a command about tokens.
-pub(crate) fn run(args: &TokenArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let inputs = global.inputs();
     match &args.command {
         TokenCommand::Create { learner, ttl } => {

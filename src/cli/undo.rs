@@ -6,9 +6,9 @@ use clap::{ArgGroup, Args};
 
 use crate::du::with_raw_bytes;
 use crate::endpoints::EndpointArgs;
-use crate::global::{Global, block_on};
+use crate::global::{GlobalArgs, block_on};
 use crate::history::rows;
-use crate::source::{SourceArgs, ask};
+use crate::source::{SourceArgs, query_member};
 use kat_archive::Moment;
 use kat_archive::undo::{Arguments, Outcome, QUERY, Report, Target};
 use kat_server::errors::Failure;
@@ -26,7 +26,7 @@ are skipped. A repeat is safe.
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3600);
 /// The maximum number of skipped keys that the output lists for each reason.
-const NAMED_MAX: usize = 5;
+const LISTED_KEYS_MAX: usize = 5;
 
 /// `kat-agent undo ...`
 #[derive(Args, Debug)]
@@ -63,7 +63,7 @@ pub(crate) struct UndoArgs {
 }
 
 /// Asks a member to plan the undo, or with `--confirm` to carry it out, and prints the result.
-pub(crate) fn run(args: &UndoArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &UndoArgs { prefix, to, until, confirm, .. } = args;
     let target = match (args.revision, args.namespace.clone(), args.target.as_deref().zip(to)) {
         (Some(revision), ..) => Target::Revision(revision),
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &UndoArgs, global: &Global) -> Result<(), Failure> {
     let (mut report, asked): (Report, _) = block_on(async {
         let member = SourceArgs::default().member(&args.endpoints, global).await?;
         let arguments = Arguments { target, confirm, reads_lost: true };
-        ask(&member, QUERY, &arguments, ANSWER_WITHIN).await
+        query_member(&member, QUERY, &arguments, ANSWER_WITHIN).await
     })??;
     if is_namespace && report.done && report.lost.is_none() {
         let note = "This member is too old to check that the objects stay: check with kubectl.";
@@ -124,8 +124,11 @@ fn text(report: &Report, is_open: bool) -> Vec<String> {
     for (outcome, reason) in
         [(Outcome::ChangedSince, "changed since"), (Outcome::Leased, "has a lease")]
     {
-        let keys =
-            report.outcomes.get(&outcome).into_iter().flat_map(|it| it.keys.iter().take(NAMED_MAX));
+        let keys = report
+            .outcomes
+            .get(&outcome)
+            .into_iter()
+            .flat_map(|it| it.keys.iter().take(LISTED_KEYS_MAX));
         lines.extend(keys.map(|key| format!("  {reason}: {key}")));
     }
     lines.extend(report.lost.iter().flatten().map(|(key, why)| format!("  {why}: {key}")));

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use kat_wire::api::ETCD_VERSION;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -21,7 +21,7 @@ const EXAMPLES: &str = "Examples:
 pub(crate) struct VersionArgs {}
 
 /// Prints the version of kat, that of etcd's API, and the commit if the build knew it.
-pub(crate) fn run(global: &Global) {
+pub(crate) fn run(global: &GlobalArgs) {
     let mut text = format!("kat-agent {VERSION} (etcd API {ETCD_VERSION})");
     let mut json = json!({ "version": VERSION, "etcd": ETCD_VERSION });
     if !COMMIT.is_empty() {

@@ -7,24 +7,24 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The memory limit, in bytes, at and above which caches and queues have their full size.
-const FULL_BYTES: u64 = 2 << 30;
+const FULL_SIZE_LIMIT_BYTES: u64 = 2 << 30;
 /// The memory limit, in bytes, below which caches and queues shrink no further.
-const LEAST_BYTES: u64 = 64 << 20;
+const SCALING_LIMIT_BYTES_MIN: u64 = 64 << 20;
 /// The minimum size, in bytes, of a queue that refuses items when full: ten of etcd's largest
 /// requests.
 const QUEUE_BYTES_MIN: usize = 16 << 20;
 
 /// The memory limit of the process, in bytes; 0 means no limit.
-static LIMIT: AtomicU64 = AtomicU64::new(0);
+static MEMORY_LIMIT_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Sets the memory limit of the process. A member that is already open keeps some of its sizes.
 pub fn set_limit(bytes: Option<u64>) {
-    LIMIT.store(bytes.unwrap_or(0), Ordering::Relaxed);
+    MEMORY_LIMIT_BYTES.store(bytes.unwrap_or(0), Ordering::Relaxed);
 }
 
 /// Returns the memory limit of the process in bytes, if one is set.
 pub fn limit() -> Option<u64> {
-    Some(LIMIT.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    Some(MEMORY_LIMIT_BYTES.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
 }
 
 /// Returns the anonymous resident memory of the process in bytes, which the kernel cannot drop.
@@ -47,7 +47,7 @@ fn status_bytes(name: &str) -> Option<u64> {
 /// Scales the size of a cache, or of a budget for which callers wait, to the memory limit. `bytes`
 /// is the size without a limit.
 pub fn scaled(bytes: usize) -> usize {
-    limit().map_or(bytes, |limit| under(limit, bytes))
+    limit().map_or(bytes, |limit| scale_to_limit(limit, bytes))
 }
 
 /// Scales the size of a queue that refuses or drops items when full. The memory limit shrinks such
@@ -56,9 +56,9 @@ pub fn scaled_queue(bytes: usize) -> usize {
     scaled(bytes).max(bytes.min(QUEUE_BYTES_MIN))
 }
 
-fn under(limit: u64, bytes: usize) -> usize {
-    let part = u128::from(limit.clamp(LEAST_BYTES, FULL_BYTES));
-    usize::try_from(bytes as u128 * part / u128::from(FULL_BYTES)).unwrap_or(bytes)
+fn scale_to_limit(limit: u64, bytes: usize) -> usize {
+    let part = u128::from(limit.clamp(SCALING_LIMIT_BYTES_MIN, FULL_SIZE_LIMIT_BYTES));
+    usize::try_from(bytes as u128 * part / u128::from(FULL_SIZE_LIMIT_BYTES)).unwrap_or(bytes)
 }
 
 #[cfg(test)]
@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn sizes_follow_the_limit_between_two_bounds() {
-        let sizes = [1, 64 << 20, 256 << 20, 2 << 30, u64::MAX].map(|it| under(it, 32 << 20) >> 20);
+        let sizes = [1, 64 << 20, 256 << 20, 2 << 30, u64::MAX]
+            .map(|it| scale_to_limit(it, 32 << 20) >> 20);
         assert_eq!(sizes, [1, 1, 4, 32, 32]);
         assert_eq!((scaled(32 << 20), scaled_queue(usize::MAX)), (32 << 20, usize::MAX));
     }

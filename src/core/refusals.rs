@@ -9,7 +9,7 @@
 use tonic::{Code, Status};
 
 use crate::replica::{Failure, Unavailable};
-use crate::store::{Denied, Rejection};
+use crate::store::{AuthRejection, Rejection};
 
 /// The gRPC status code and message with which a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,26 +168,26 @@ impl From<&Rejection> for Refusal {
     }
 }
 
-impl From<Denied> for Refusal {
-    fn from(denied: Denied) -> Refusal {
+impl From<AuthRejection> for Refusal {
+    fn from(denied: AuthRejection) -> Refusal {
         match denied {
-            Denied::AuthNotEnabled => AUTH_NOT_ENABLED,
-            Denied::AuthFailed => AUTH_FAILED,
-            Denied::NoPasswordUser => NO_PASSWORD_USER,
-            Denied::UserEmpty => USER_EMPTY,
-            Denied::UserAlreadyExists => USER_ALREADY_EXISTS,
-            Denied::UserNotFound => USER_NOT_FOUND,
-            Denied::RoleEmpty => ROLE_EMPTY,
-            Denied::RoleAlreadyExists => ROLE_ALREADY_EXISTS,
-            Denied::RoleNotFound => ROLE_NOT_FOUND,
-            Denied::RoleNotGranted => ROLE_NOT_GRANTED,
-            Denied::PermissionNotGiven => PERMISSION_NOT_GIVEN,
-            Denied::PermissionNotGranted => PERMISSION_NOT_GRANTED,
-            Denied::InvalidAuthManagement => INVALID_AUTH_MANAGEMENT,
-            Denied::RootUserNotExist => ROOT_USER_NOT_EXIST,
-            Denied::RootRoleNotExist => ROOT_ROLE_NOT_EXIST,
-            Denied::PermissionDenied => PERMISSION_DENIED,
-            Denied::AuthOldRevision => AUTH_OLD_REVISION,
+            AuthRejection::AuthNotEnabled => AUTH_NOT_ENABLED,
+            AuthRejection::AuthFailed => AUTH_FAILED,
+            AuthRejection::NoPasswordUser => NO_PASSWORD_USER,
+            AuthRejection::UserEmpty => USER_EMPTY,
+            AuthRejection::UserAlreadyExists => USER_ALREADY_EXISTS,
+            AuthRejection::UserNotFound => USER_NOT_FOUND,
+            AuthRejection::RoleEmpty => ROLE_EMPTY,
+            AuthRejection::RoleAlreadyExists => ROLE_ALREADY_EXISTS,
+            AuthRejection::RoleNotFound => ROLE_NOT_FOUND,
+            AuthRejection::RoleNotGranted => ROLE_NOT_GRANTED,
+            AuthRejection::PermissionNotGiven => PERMISSION_NOT_GIVEN,
+            AuthRejection::PermissionNotGranted => PERMISSION_NOT_GRANTED,
+            AuthRejection::InvalidAuthManagement => INVALID_AUTH_MANAGEMENT,
+            AuthRejection::RootUserNotExist => ROOT_USER_NOT_EXIST,
+            AuthRejection::RootRoleNotExist => ROOT_ROLE_NOT_EXIST,
+            AuthRejection::PermissionDenied => PERMISSION_DENIED,
+            AuthRejection::AuthOldRevision => AUTH_OLD_REVISION,
         }
     }
 }

@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 use crate::connector::{Connector, page};
 use crate::http2;
 use crate::io::AnyIo;
-use crate::tls::{ClientTls, await_acceptance, name_refusal};
+use crate::tls::{ClientTls, await_acceptance, explain_certificate_alert};
 
 /// The timeout for opening a connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,7 +79,10 @@ impl Dialer {
         };
         let builder = builder.origin(uri.clone());
         let connect = move || connect(connector.clone(), uri.clone(), limit, slow_after);
-        lazy_channel(&builder, Box::new(move || Box::pin(connect().map_err(name_refusal))))
+        lazy_channel(
+            &builder,
+            Box::new(move || Box::pin(connect().map_err(explain_certificate_alert))),
+        )
     }
 }
 

@@ -25,12 +25,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The TCP user timeout: how long sent data may stay unacknowledged. It is long because a member
 /// that receives a snapshot may be waiting for its disk.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The idle time before the first TCP keep-alive probe, and the interval between probes. A member
 /// that installs a snapshot sends nothing until it is done.
-const PROBE_AFTER: Duration = Duration::from_secs(10);
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens connections to peer URLs, over TCP or a Unix socket, with or without TLS.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ pub struct Connector {
 }
 
 /// A connection to another member.
-type Link = TokioIo<Box<dyn AnyIo>>;
+type PeerStream = TokioIo<Box<dyn AnyIo>>;
 
 /// Returns the URI of a path at a peer URL.
 ///
@@ -73,7 +73,7 @@ fn socket_path(host: &str) -> Option<String> {
 }
 
 impl Connector {
-    async fn connect(self, uri: Uri) -> io::Result<Link> {
+    async fn connect(self, uri: Uri) -> io::Result<PeerStream> {
         let host = uri.host().unwrap_or_default();
         let (io, name): (Box<dyn AnyIo>, _) = match uri.scheme_str() {
             Some("unix" | "unixs") => {
@@ -115,17 +115,17 @@ impl Connector {
 /// connection if the other side is gone. Errors are ignored: some sandboxes lack these options.
 pub fn watch(stream: &TcpStream) {
     stream.set_nodelay(true).ok();
-    let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
+    let patience = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, patience).ok();
     sockopt::set_socket_keepalive(stream, true).ok();
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER).ok();
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY).ok();
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE).ok();
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL).ok();
 }
 
 impl tower::Service<Uri> for Connector {
-    type Response = Link;
+    type Response = PeerStream;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Link>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<PeerStream>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))

@@ -19,7 +19,7 @@ use crate::resolver;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before the next address is tried in parallel with the running attempts.
-const NEXT_AFTER: Duration = Duration::from_millis(300);
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// The maximum number of addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 16;
@@ -29,7 +29,7 @@ const ADDRESSES_MAX: usize = 16;
 pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<TcpStream> {
     let connected = async {
         let addresses = resolver::SYSTEM.resolve(host, port).await?;
-        race(in_order(addresses, local), local).await
+        race(interleave_ip_versions(addresses, local), local).await
     };
     connected.await.map_err(|why| {
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -39,7 +39,7 @@ pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<Tc
 
 /// Orders addresses so that IPv4 and IPv6 alternate. With a local address, only the addresses of
 /// its IP version are kept.
-fn in_order(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> Vec<SocketAddr> {
+fn interleave_ip_versions(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> Vec<SocketAddr> {
     let first = local.or(addresses.first().map(SocketAddr::ip));
     let (preferred, mut others): (Vec<_>, Vec<_>) = addresses
         .into_iter()
@@ -64,9 +64,9 @@ async fn race(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<T
             ended = running.next() => match ended {
                 Some((_, Ok(stream))) => return Ok(stream),
                 Some((address, Err(why))) => failures.push((address, why)),
-                None => return Err(summary(&failures)),
+                None => return Err(combine_failures(&failures)),
             },
-            () = sleep(NEXT_AFTER), if waiting.len() > 0 => {}
+            () = sleep(NEXT_ATTEMPT_DELAY), if waiting.len() > 0 => {}
         }
     }
 }
@@ -88,7 +88,7 @@ async fn connect(address: SocketAddr, local: Option<IpAddr>) -> io::Result<TcpSt
 
 /// Combines the failures of all addresses into one error. Callers treat `ConnectionRefused` as
 /// proof that the process is gone, so the kind is `TimedOut` if any address timed out.
-fn summary(failures: &[(SocketAddr, io::Error)]) -> io::Error {
+fn combine_failures(failures: &[(SocketAddr, io::Error)]) -> io::Error {
     let Some((_, first)) = failures.first() else {
         return io::Error::new(ErrorKind::AddrNotAvailable, "no suitable address found");
     };
@@ -109,7 +109,7 @@ mod tests {
         let order = |local: Option<&str>| {
             let found = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.4:1"];
             let found = found.map(|address| address.parse().unwrap()).to_vec();
-            let ordered = in_order(found, local.map(|ip| ip.parse().unwrap()));
+            let ordered = interleave_ip_versions(found, local.map(|ip| ip.parse().unwrap()));
             ordered.iter().map(|address| address.ip().to_string()).collect::<Vec<_>>()
         };
         assert_eq!(order(None), ["::1", "127.0.0.4", "::2", "::3"]);
@@ -129,6 +129,6 @@ mod tests {
         assert_eq!(failed.kind(), ErrorKind::ConnectionRefused);
         assert!(failed.to_string().starts_with(&format!("dial tcp {closed}: ")), "{failed}");
         let silent = (open, ErrorKind::TimedOut.into());
-        assert_eq!(summary(&[(closed, failed), silent]).kind(), ErrorKind::TimedOut);
+        assert_eq!(combine_failures(&[(closed, failed), silent]).kind(), ErrorKind::TimedOut);
     }
 }

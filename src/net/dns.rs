@@ -21,18 +21,18 @@ const LABEL_BYTES_MAX: u8 = 63;
 const HEADER_BYTES: usize = 12;
 
 /// The maximum number of labels and compression pointers in a name, which stops pointer loops.
-const STEPS_MAX: usize = 256;
+const NAME_STEPS_MAX: usize = 256;
 
 /// The flags in the third byte of the DNS header, and the flag and response code in the fourth.
 const IS_RESPONSE: u8 = 0x80;
 const IS_AUTHORITATIVE: u8 = 0x04;
 const IS_TRUNCATED: u8 = 0x02;
 const CAN_RECURSE: u8 = 0x80;
-const CODE: u8 = 0x0f;
+const RESPONSE_CODE_MASK: u8 = 0x0f;
 const NO_SUCH_NAME: u8 = 3;
 
 /// The EDNS OPT record that allows UDP responses of up to 1232 bytes (RFC 6891).
-const EXTENSION: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
+const EDNS_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
 /// The settings of `resolv.conf`.
 #[derive(Debug)]
@@ -67,9 +67,9 @@ impl NameServers {
         for line in text.lines() {
             let mut words = line.split_whitespace().take_while(|it| !it.starts_with(['#', ';']));
             match words.next() {
-                Some("nameserver") => found.servers.extend(words.next().and_then(server)),
+                Some("nameserver") => found.servers.extend(words.next().and_then(parse_server)),
                 Some("search" | "domain") => found.search = words.map(str::to_owned).collect(),
-                Some("options") => words.for_each(|option| found.set(option)),
+                Some("options") => words.for_each(|option| found.set_option(option)),
                 _ => {}
             }
         }
@@ -84,7 +84,7 @@ impl NameServers {
         found
     }
 
-    fn set(&mut self, option: &str) {
+    fn set_option(&mut self, option: &str) {
         let (name, value) = option.split_once(':').unwrap_or((option, ""));
         match (name, value.parse::<u16>()) {
             ("ndots", Ok(dots)) => self.dots_min = dots.min(15).into(),
@@ -96,7 +96,7 @@ impl NameServers {
     }
 
     /// Caps the timeout per name server at `limit`.
-    pub(crate) fn within(self, limit: Duration) -> NameServers {
+    pub(crate) fn with_timeout_max(self, limit: Duration) -> NameServers {
         NameServers { timeout: self.timeout.min(limit), ..self }
     }
 
@@ -121,7 +121,7 @@ impl NameServers {
         kind: u16,
         decode: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<T> {
-        let question = question(full_name, kind);
+        let question = encode_question(full_name, kind);
         let question = question.ok_or_else(|| io::Error::other("it is not a domain name"))?;
         let mut failures = Vec::new();
         for _ in 0..self.attempts {
@@ -147,7 +147,7 @@ impl NameServers {
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|why| io::Error::other(why.to_string()))?;
         // Recursion is desired; one question and one additional record follow.
-        let query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 1], question, &EXTENSION].concat();
+        let query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 1], question, &EDNS_RECORD].concat();
         if !self.uses_tcp {
             let response = over_udp(server, &query).await?;
             if response[2] & IS_TRUNCATED == 0 {
@@ -164,13 +164,13 @@ impl NameServers {
 }
 
 /// Parses the address of a name server, which may name its interface: `fe80::1%eth0`.
-fn server(text: &str) -> Option<SocketAddr> {
+fn parse_server(text: &str) -> Option<SocketAddr> {
     text.split('%').next()?.parse::<IpAddr>().ok()?;
     (text, PORT).to_socket_addrs().ok()?.next()
 }
 
 /// Encodes a question of the class IN (RFC 1035 §4.1.2).
-fn question(full_name: &str, kind: u16) -> Option<Vec<u8>> {
+fn encode_question(full_name: &str, kind: u16) -> Option<Vec<u8>> {
     let mut question = Vec::new();
     for label in full_name.split('.') {
         let length = u8::try_from(label.len()).ok();
@@ -199,7 +199,7 @@ async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Whether `response` answers `query`: it must have the query's ID and question.
 fn responds_to(response: &[u8], query: &[u8]) -> bool {
-    let question = HEADER_BYTES..query.len() - EXTENSION.len();
+    let question = HEADER_BYTES..query.len() - EDNS_RECORD.len();
     response.get(question.clone()).is_some_and(|found| found.eq_ignore_ascii_case(&query[question]))
         && response[..2] == query[..2]
         && response[2] & IS_RESPONSE != 0
@@ -209,7 +209,7 @@ fn responds_to(response: &[u8], query: &[u8]) -> bool {
 /// Fails for a response that says nothing about the name: an error code or a lame referral.
 fn check(response: &[u8]) -> io::Result<()> {
     let knows = response[2] & IS_AUTHORITATIVE != 0 || response[3] & CAN_RECURSE != 0;
-    match response[3] & CODE {
+    match response[3] & RESPONSE_CODE_MASK {
         0 if !knows && response[6..8] == [0, 0] => Err(io::Error::other("lame referral")),
         0 | NO_SUCH_NAME => Ok(()),
         2 => Err(io::Error::other("server failure")),
@@ -242,7 +242,7 @@ pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N
 fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     let mut end = None;
-    for _ in 0..STEPS_MAX {
+    for _ in 0..NAME_STEPS_MAX {
         match usize::from(*message.get(at)?) {
             0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
             length @ 1..64 => {
@@ -289,9 +289,9 @@ mod tests {
 
     #[test]
     fn a_question_needs_a_domain_name() {
-        assert_eq!(question("a.bc", 33).unwrap(), b"\x01a\x02bc\0\0\x21\0\x01");
+        assert_eq!(encode_question("a.bc", 33).unwrap(), b"\x01a\x02bc\0\0\x21\0\x01");
         for name in ["", "a..b", &"a".repeat(64), &"a.".repeat(128)[..255]] {
-            assert_eq!(question(name, 33), None, "{name}");
+            assert_eq!(encode_question(name, 33), None, "{name}");
         }
     }
 
@@ -300,7 +300,8 @@ mod tests {
         let alias: &[u8] = b"\xc0\x0c\0\x05\0\x01\0\0\0\0\0\x02\xc0\x0c";
         let service = b"\xc0\x0c\0\x21\0\x01\0\0\0\0\0\x0a\0\x01\0\x02\x09\x4c\x01m\xc0\x0c";
         let header = [0, 0, 0x85, 0, 0, 1, 0, 2, 0, 0, 0, 0];
-        let response = [&header[..], &question("a.test", 33).unwrap(), alias, service].concat();
+        let response =
+            [&header[..], &encode_question("a.test", 33).unwrap(), alias, service].concat();
         let expected = ([0, 1, 0, 2, 9, 0x4c], "m.a.test".to_owned());
         assert_eq!(records::<6>(&response, 33), Some(vec![expected]));
         assert!((0..response.len()).all(|length| records::<6>(&response[..length], 33).is_none()));

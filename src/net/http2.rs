@@ -20,15 +20,15 @@ use tonic::transport::Endpoint;
 /// The limit of stream errors on a gRPC connection: none. h2 counts errors over the whole life of a
 /// connection, which may be a year, and also counts the frames that were in flight when a call was
 /// cancelled. RFC 9113 §5.1 allows such frames.
-const CALL_ERRORS_MAX: Option<usize> = None;
+const GRPC_STREAM_ERRORS_MAX: Option<usize> = None;
 
 /// The limit of stream errors on a plain HTTP connection, whose clients normally cause none. It is
 /// hyper's guard against RUSTSEC-2024-0003.
-const PAGE_ERRORS_MAX: Option<usize> = Some(1024);
+const HTTP_STREAM_ERRORS_MAX: Option<usize> = Some(1024);
 
 /// The maximum number of streams that a client may open and cancel before the server accepts them;
 /// beyond it, the client is disconnected. Ordinary clients far exceed h2's default of 20.
-const CANCELLED_MAX: usize = 4096;
+const CANCELLED_STREAMS_MAX: usize = 4096;
 
 /// The size limit of one request's headers. It bounds the memory of an unauthenticated client.
 const HEADERS_BYTES_MAX: u32 = 64 << 10;
@@ -86,7 +86,8 @@ pub struct Server {
 impl Server {
     /// Applies the HTTP/2 settings to a connection builder.
     pub fn configure<E>(&self, builder: &mut auto::Builder<E>) {
-        let errors_max = if self.role == Role::Calls { CALL_ERRORS_MAX } else { PAGE_ERRORS_MAX };
+        let errors_max =
+            if self.role == Role::Calls { GRPC_STREAM_ERRORS_MAX } else { HTTP_STREAM_ERRORS_MAX };
         let mut http2 = builder.http2();
         http2
             .timer(TokioTimer::new())
@@ -94,7 +95,7 @@ impl Server {
             .initial_connection_window_size(SERVER_WINDOW_BYTES)
             .max_concurrent_streams(self.streams_max)
             .max_header_list_size(HEADERS_BYTES_MAX)
-            .max_pending_accept_reset_streams(CANCELLED_MAX)
+            .max_pending_accept_reset_streams(CANCELLED_STREAMS_MAX)
             .max_local_error_reset_streams(errors_max)
             .keep_alive_interval(Some(self.ping_every).filter(|every| !every.is_zero()))
             .keep_alive_timeout(self.ping_timeout)
@@ -110,7 +111,7 @@ impl Server {
 pub fn channel() -> Endpoint {
     Endpoint::from_static(UNUSED_URL)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-        .http2_max_local_error_reset_streams(CALL_ERRORS_MAX)
+        .http2_max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
 }
 
 /// Returns the settings of a gRPC client whose calls fail if the server stops answering.
@@ -126,7 +127,7 @@ pub fn proxy_client() -> legacy::Builder {
         .http2_only(true)
         .http2_initial_stream_window_size(PROXY_STREAM_WINDOW_BYTES)
         .http2_initial_connection_window_size(CLIENT_WINDOW_BYTES)
-        .http2_max_local_error_reset_streams(CALL_ERRORS_MAX)
+        .http2_max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
         .http2_keep_alive_interval(PROXY_PING_EVERY)
         .http2_keep_alive_timeout(PING_TIMEOUT);
     builder

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a caller waits for a lookup if there is a previous result.
-const SLOW_AFTER: Duration = Duration::from_millis(300);
+const SLOW_LOOKUP_WAIT: Duration = Duration::from_millis(300);
 
 /// How long a cached result may be used in place of a slow lookup.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
@@ -27,26 +27,26 @@ const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
 const NAMES_MAX: usize = 256;
 
 /// The resolver of this process.
-pub static SYSTEM: Resolver = Resolver::new(ask_system);
+pub static SYSTEM: Resolver = Resolver::new(system_lookup);
 
 /// The addresses of a name, or the lookup's error. They are `SocketAddr`s with port 0, because an
 /// `IpAddr` cannot hold the interface of a link-local address.
-type Found = Result<Vec<SocketAddr>, String>;
+type LookupResult = Result<Vec<SocketAddr>, String>;
 
 /// A host name resolver that shares concurrent lookups and caches their results.
 pub struct Resolver {
-    lookup: fn(&str) -> Found,
-    names: Mutex<BTreeMap<String, Name>>,
+    lookup: fn(&str) -> LookupResult,
+    names: Mutex<BTreeMap<String, NameLookups>>,
 }
 
-struct Name {
+struct NameLookups {
     /// The result channel of the newest lookup. The lookup runs as long as the sender exists.
-    newest: watch::Receiver<Option<Found>>,
+    newest: watch::Receiver<Option<LookupResult>>,
     /// The time and result of the last finished lookup, if it succeeded.
     previous: Option<(Instant, Vec<SocketAddr>)>,
 }
 
-impl Name {
+impl NameLookups {
     fn is_running(&self) -> bool {
         self.newest.has_changed().is_ok() && self.newest.borrow().is_none()
     }
@@ -58,7 +58,7 @@ impl Name {
 }
 
 impl Resolver {
-    const fn new(lookup: fn(&str) -> Found) -> Resolver {
+    const fn new(lookup: fn(&str) -> LookupResult) -> Resolver {
         Resolver { lookup, names: Mutex::new(BTreeMap::new()) }
     }
 
@@ -70,7 +70,7 @@ impl Resolver {
             return Ok(vec![SocketAddr::new(ip.to_canonical(), port)]);
         }
         let (mut lookup, previous) = self.join_or_start(host);
-        let patience = if previous.is_some() { SLOW_AFTER } else { LOOKUP_TIMEOUT };
+        let patience = if previous.is_some() { SLOW_LOOKUP_WAIT } else { LOOKUP_TIMEOUT };
         let ended = async { lookup.wait_for(Option::is_some).await.ok()?.clone() };
         let found = timeout(patience, ended).await.ok().flatten().or(previous.map(Ok));
         let found = found.unwrap_or_else(|| Err("the name server does not answer".to_owned()));
@@ -84,10 +84,10 @@ impl Resolver {
     fn join_or_start(
         &'static self,
         host: &str,
-    ) -> (watch::Receiver<Option<Found>>, Option<Vec<SocketAddr>>) {
+    ) -> (watch::Receiver<Option<LookupResult>>, Option<Vec<SocketAddr>>) {
         let mut names = self.names.lock();
         names.retain(|_, name| name.is_running() || name.recent().is_some());
-        let previous = names.get(host).and_then(Name::recent).cloned();
+        let previous = names.get(host).and_then(NameLookups::recent).cloned();
         if let Some(name) = names.get(host).filter(|name| name.is_running()) {
             return (name.newest.clone(), previous);
         }
@@ -95,7 +95,7 @@ impl Resolver {
         if let Some(name) = names.get_mut(host) {
             name.newest = lookup.clone();
         } else if names.len() < NAMES_MAX {
-            names.insert(host.to_owned(), Name { newest: lookup.clone(), previous: None });
+            names.insert(host.to_owned(), NameLookups { newest: lookup.clone(), previous: None });
         }
         drop(names);
         let host = host.to_owned();
@@ -110,7 +110,7 @@ impl Resolver {
     }
 }
 
-fn ask_system(host: &str) -> Found {
+fn system_lookup(host: &str) -> LookupResult {
     let found = (host, 0).to_socket_addrs().map_err(|why| why.to_string())?;
     Ok(found.collect())
 }

@@ -14,27 +14,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::admin::Refusal;
+use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
 use crate::data_dir::place;
 use crate::keys;
 use crate::options::quota;
 use kat_proto::ids::Revision;
 use kat_proto::units;
-use kat_server::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem, Wanted, load};
+use kat_server::config::{
+    Changes, ConfigSource, DesiredFields, Inputs, InvalidConfig, Problem, ProblemKind, load,
+};
 use kat_server::errors::{Failure, Kind as Reason, store};
 
 /// The admin socket route that applies a configuration.
-const PAGE: &str = "/config";
+const APPLY_CONFIG_ROUTE: &str = "/config";
 
 /// How long the handler waits for this node to write the new configuration to `kat-state.json`.
-const RECORDED_WITHIN: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The request that `kat-agent config apply` sends to the local node.
 #[derive(Debug, Serialize, Deserialize)]
 struct Request {
-    wanted: Wanted,
+    wanted: DesiredFields,
     /// Whether to report the changes without applying them.
     is_dry_run: bool,
 }
@@ -53,25 +55,25 @@ pub async fn apply_config(
     let parsed = load(&inputs.of_file(file.clone()))?;
     if parsed.source.is_none() {
         let fix = "kat-agent config example > cluster.kat   writes a file to start from";
-        let problem = Problem::new(Kind::NOTHING, "no cluster.kat was found", fix);
-        return Err(Invalid::from(problem).into());
+        let problem = Problem::new(ProblemKind::NOTHING, "no cluster.kat was found", fix);
+        return Err(InvalidConfig::from(problem).into());
     }
     // Standard input and pipes can be read only once.
     let config = file.or_else(|| inputs.config.clone());
     let config = config.filter(|it| matches!(it, ConfigSource::File(path) if path.is_file()));
     let request = Request { wanted: parsed.wanted(), is_dry_run };
-    place::local_node(Inputs { config, ..inputs })?.post(PAGE, &request).await
+    place::local_node(Inputs { config, ..inputs })?.post(APPLY_CONFIG_ROUTE, &request).await
 }
 
 /// The route that applies a configuration.
 pub(super) fn routes() -> Router<NodeContext> {
-    Router::new().route(PAGE, post(apply))
+    Router::new().route(APPLY_CONFIG_ROUTE, post(apply))
 }
 
 async fn apply(
     State(local): State<NodeContext>,
     Json(Request { wanted, is_dry_run }): Json<Request>,
-) -> Result<Json<Changes>, Refusal> {
+) -> Result<Json<Changes>, ErrorResponse> {
     let record = local.record()?;
     if wanted.cluster != record.cluster_name {
         let (theirs, ours) = (&wanted.cluster, &record.cluster_name);
@@ -84,7 +86,7 @@ async fn apply(
         let found = keys::read_config(&*local.state).await.map_err(failed)?;
         let (cluster_json, version) =
             found.unwrap_or_else(|| (record.cluster_config.clone(), Revision(0)));
-        let refuse = |field: &str, to: &Value| refuse(&local, field, to);
+        let refuse = |field: &str, to: &Value| rejection_reason(&local, field, to);
         let (changes, spec) = wanted.compare(&cluster_json, &local.config, refuse)?;
         if changes.changed.is_empty() || is_dry_run {
             return Ok(Json(changes));
@@ -93,9 +95,9 @@ async fn apply(
         let value = keys::with_uid(&json, &record.uid);
         if keys::replace_config(&*local.state, &value, version).await.map_err(failed)? {
             // Wait for `kat-state.json`, because `config print` reads that file.
-            let deadline = Instant::now() + RECORDED_WITHIN;
+            let deadline = Instant::now() + RECORD_TIMEOUT;
             while local.record()?.newest_config() != json && Instant::now() < deadline {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
             return Ok(Json(changes));
         }
@@ -103,7 +105,7 @@ async fn apply(
 }
 
 /// Returns why this cluster cannot set `field` to the value `to`; `None` if the value is allowed.
-fn refuse(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
+fn rejection_reason(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
     let reader = local.replica.reader();
     match field {
         "storeQuotaMiB" => {

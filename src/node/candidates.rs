@@ -14,48 +14,48 @@ use futures::StreamExt as _;
 use tokio::time::timeout;
 
 use crate::context::node::NodeContext;
-use crate::data_dir::state_file::HeldKey;
+use crate::data_dir::state_file::ElectionKey;
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::kv_client::KvClient;
 use kat_proto::etcdserverpb::{Member, PutRequest};
 use kat_proto::ids::{LeaseId, Revision};
 use kat_state::{Compare, Error, EtcdStore, KV, LEADER_ELECTION, Op, StateStore as _};
 
-const MARK: u64 = 0x6b_6174;
+const LEASE_ID_PREFIX: u64 = 0x6b_6174;
 
 /// The maximum number of waiting candidates' keys that one transaction deletes.
-const REMOVED_MAX: usize = 100;
+const DELETED_KEYS_MAX: usize = 100;
 
 /// How long the KAT Leader may take to resign before its node is removed.
 const RESIGN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The 24-bit id of the agent that owns an election key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Owner(u64);
+pub(super) struct AgentId(u64);
 
-impl Owner {
-    pub(super) fn of_agent(member: Option<&Replica>) -> Owner {
-        Owner::of_id(member.map_or_else(random, |it| it.identity().member.0))
+impl AgentId {
+    pub(super) fn of_agent(member: Option<&Replica>) -> AgentId {
+        AgentId::of_id(member.map_or_else(random, |it| it.identity().member.0))
     }
 
     /// Returns the owner of an election key; `None` for a key of another program, or of an agent
     /// before 0.5.0.
-    pub(super) fn of_key(key: &str) -> Option<Owner> {
+    pub(super) fn of_key(key: &str) -> Option<AgentId> {
         let lease = u64::from_str_radix(key.rsplit('/').next()?, 16).ok()?;
-        (lease >> 40 == MARK).then(|| Owner::of_id(lease >> 16))
+        (lease >> 40 == LEASE_ID_PREFIX).then(|| AgentId::of_id(lease >> 16))
     }
 
     pub(super) fn first_lease(self) -> LeaseId {
-        LeaseId(((MARK << 40) | (self.0 << 16) | (random() & 0xffff)).cast_signed())
+        LeaseId(((LEASE_ID_PREFIX << 40) | (self.0 << 16) | (random() & 0xffff)).cast_signed())
     }
 
-    fn of_id(id: u64) -> Owner {
-        Owner(id & 0xff_ffff)
+    fn of_id(id: u64) -> AgentId {
+        AgentId(id & 0xff_ffff)
     }
 }
 
 /// Formats the owner as the six hex digits that appear in its keys and end its member id.
-impl std::fmt::Display for Owner {
+impl std::fmt::Display for AgentId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:06x}", self.0)
     }
@@ -78,24 +78,24 @@ async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
 pub(super) async fn remove_stale(
     store: &EtcdStore,
     (member, node): (&Replica, &str),
-    held: Option<HeldKey>,
+    held: Option<ElectionKey>,
 ) -> Result<(), Error> {
-    let (all, own) = (list(store).await?, Some(Owner::of_agent(Some(member))));
+    let (all, own) = (list(store).await?, Some(AgentId::of_agent(Some(member))));
     let is_own = |kv: &&KV| {
-        let is_held = |it: &HeldKey| it.key == kv.key && it.create_revision == kv.version.0;
+        let is_held = |it: &ElectionKey| it.key == kv.key && it.create_revision == kv.version.0;
         held.as_ref().is_some_and(is_held)
-            || Owner::of_key(&kv.key) == own && kv.value == node.as_bytes()
+            || AgentId::of_key(&kv.key) == own && kv.value == node.as_bytes()
     };
     let leader = store.election(LEADER_ELECTION).leader().await?;
     for stale in all.iter().filter(is_own) {
         // Only a leader's key is ever written twice. During an alarm, no agent gets a new lease.
         let waits = |kv: &&KV| {
             stale.version < kv.version
-                && Owner::of_key(&kv.key).is_some()
+                && AgentId::of_key(&kv.key).is_some()
                 && leader.as_ref().is_some_and(|it| it.key != kv.key)
                 && member.reader().alarms().is_empty()
         };
-        let keys = all.iter().filter(waits).take(REMOVED_MAX).chain([stale]);
+        let keys = all.iter().filter(waits).take(DELETED_KEYS_MAX).chain([stale]);
         let deletions = Vec::from_iter(keys.map(|kv| Op::delete(&kv.key)));
         let exists = Compare { key: stale.key.clone(), expected_version: stale.version };
         if store.do_transaction(&[exists], &deletions, &[]).await?.committed {
@@ -112,7 +112,7 @@ pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
     let (store, node) = (&*local.state, member.name.as_str());
     let is_its = |kv: &KV| {
         kv.value == node.as_bytes()
-            && Owner::of_key(&kv.key).is_none_or(|it| it == Owner::of_id(member.id))
+            && AgentId::of_key(&kv.key).is_none_or(|it| it == AgentId::of_id(member.id))
     };
     let withdrawn = async {
         for KV { key, .. } in list(store).await?.into_iter().filter(is_its) {
@@ -150,10 +150,10 @@ mod tests {
 
     #[test]
     fn a_key_names_its_agent() {
-        for owner in [0, 1, u64::MAX].map(Owner::of_id) {
+        for owner in [0, 1, u64::MAX].map(AgentId::of_id) {
             let key = format!("{LEADER_ELECTION}/{}", owner.first_lease());
-            assert_eq!(Owner::of_key(&key), Some(owner));
+            assert_eq!(AgentId::of_key(&key), Some(owner));
         }
-        assert_eq!(Owner::of_key("/kat/leader_election/694d9b3e8a7c1f05"), None);
+        assert_eq!(AgentId::of_key("/kat/leader_election/694d9b3e8a7c1f05"), None);
     }
 }

@@ -14,8 +14,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::context::node::NodeContext;
 use crate::data_dir::copy;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{Contents, Record, State, inspect};
-use crate::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, retire};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, inspect};
+use crate::pki::{NODE_DNS_NAME, NodeTls, Pki, Subject, log_failure, retire};
 use kat_server::config::Config;
 use kat_server::errors::Report;
 
@@ -24,7 +24,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// Returns the subject of this node's certificate: its name, host names, addresses and lifetime.
 pub(super) fn subject(config: &Config) -> Subject {
-    let local = ["localhost", "127.0.0.1", "::1", NODE_NAME].map(str::to_owned);
+    let local = ["localhost", "127.0.0.1", "::1", NODE_DNS_NAME].map(str::to_owned);
     let own = [config.node_name.clone(), config.address.host.clone()];
     let mut hosts: Vec<String> = local.into_iter().chain(own).collect();
     hosts.push(config.address.ip.to_string());
@@ -46,7 +46,7 @@ pub(super) fn are_prepared(config: &Config, paths: &Paths) -> bool {
 }
 
 /// Creates or renews the node's certificates, and loads them. Logs a failure and returns `None`.
-pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option<NodeTls> {
+pub(super) fn prepare(config: &Config, paths: &Paths, record: &NodeRecord) -> Option<NodeTls> {
     // Other members would not accept the certificates of another CA.
     let is_alone = record.members <= 1;
     let pki = Pki::prepare(&paths.pki_dir, &record.cluster_name, &subject(config), is_alone);
@@ -59,7 +59,7 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option
 }
 
 /// Renews the certificates when they are due, checking periodically and on SIGHUP. Never returns.
-pub(super) async fn keep(local: NodeContext) {
+pub(super) async fn run_renewals(local: NodeContext) {
     // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     let mut ticks = interval(CHECK_EVERY);
@@ -79,7 +79,7 @@ pub(super) async fn keep(local: NodeContext) {
                 Some((what.to_owned(), "restart that node".to_owned()))
             }
         };
-        local.memory.note(|findings| findings.authority.failure = failure);
+        local.memory.update(|findings| findings.authority.failure = failure);
         publish_facts(&local);
         if let Err(why) = &renewed
             && !has_failed
@@ -96,7 +96,7 @@ pub(super) fn publish_facts(local: &NodeContext) {
     let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
     let is_renewed = local.access.has_renewed(&pki);
     let is_rotating = local.access.ledger().open_rotation().is_some();
-    local.memory.note(|findings| {
+    local.memory.update(|findings| {
         findings.certificate_ends = Some(end);
         findings.authority.ends = Timestamp::from_second(authority_end).ok();
         findings.authority.is_renewed = is_renewed;
@@ -109,7 +109,9 @@ pub(super) fn publish_facts(local: &NodeContext) {
 pub(super) fn set_aside_if_removed(paths: &Paths) {
     let is_removed = |found| match found {
         // Keys outside the data directory may serve the member that has replaced this one.
-        Contents::Node(node) => node.state == State::Removed && !copy::is_of_other(paths, &node),
+        DataDirContents::Node(node) => {
+            node.state == State::Removed && !copy::pki_belongs_to_successor(paths, &node)
+        }
         _ => false,
     };
     if !inspect(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {

@@ -21,15 +21,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::candidates::Owner;
-use crate::data_dir::state_file::HeldKey;
+use crate::candidates::AgentId;
+use crate::data_dir::state_file::ElectionKey;
 use kat_core::replica::Replica;
 use kat_core::tasks::boxed;
 use kat_state::{Error, EtcdStore, Leader, Leadership, LostReason, Revision, StateStore};
 
 /// The delay before a node campaigns again after it lost leadership. A random jitter of up to the
 /// same length is added.
-const PAUSE: Duration = Duration::from_secs(1);
+const CAMPAIGN_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a KAT Leader that shuts down waits for the store to confirm its resignation.
 const RESIGN_WITHIN: Duration = Duration::from_secs(3);
@@ -40,7 +40,7 @@ pub(super) enum Role {
     /// The leader is not known.
     Unknown,
     /// This node is the KAT Leader, and holds the given election key.
-    Leader(HeldKey),
+    Leader(ElectionKey),
     /// Another node, with the given name, is the KAT Leader.
     Observer(String),
 }
@@ -62,7 +62,7 @@ impl Election {
         node: &str,
         ttl_seconds: i64,
     ) -> Election {
-        let owner = Owner::of_agent(member.as_ref());
+        let owner = AgentId::of_agent(member.as_ref());
         store.number_leases(owner.first_lease());
         let leaving = CancellationToken::new();
         let (role_sender, role) = watch::channel(Role::Unknown);
@@ -103,12 +103,12 @@ impl Election {
             let resigned = self.store.resign().await;
             resigned.and(self.store.close().await)
         };
-        match timeout(if leads { RESIGN_WITHIN } else { PAUSE }, resigned).await {
+        match timeout(if leads { RESIGN_WITHIN } else { CAMPAIGN_DELAY }, resigned).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the lease is left to expire"),
             Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
         }
-        let rest = if leads { PAUSE } else { Duration::ZERO };
+        let rest = if leads { CAMPAIGN_DELAY } else { Duration::ZERO };
         let ended = timeout(rest, async { while self.tasks.join_next().await.is_some() {} });
         if ended.await.is_err() {
             self.tasks.shutdown().await;
@@ -119,7 +119,7 @@ impl Election {
 struct Candidate {
     store: Arc<dyn StateStore>,
     member: Option<Replica>,
-    owner: Owner,
+    owner: AgentId,
     node: String,
     ttl_seconds: i64,
     leaving: CancellationToken,
@@ -131,7 +131,7 @@ impl Candidate {
         loop {
             let outcome = tokio::select! {
                 biased;
-                () = self.stuck() => None,
+                () = self.wait_until_stuck() => None,
                 outcome = self.store.campaign(&self.node, self.ttl_seconds) => Some(outcome),
             };
             match outcome {
@@ -145,7 +145,7 @@ impl Candidate {
             }
             tokio::select! {
                 () = self.leaving.cancelled() => return,
-                () = sleep(PAUSE + random_up_to(PAUSE)) => {}
+                () = sleep(CAMPAIGN_DELAY + random_up_to(CAMPAIGN_DELAY)) => {}
             }
         }
     }
@@ -156,8 +156,8 @@ impl Candidate {
         tokio::select! {
             biased;
             () = leadership.lost.cancelled() => return self.on_lost(leadership.lost_reason()),
-            () = self.stuck() => {}
-            () = self.asked_to_resign(leadership) => {}
+            () = self.wait_until_stuck() => {}
+            () = self.wait_for_resign_request(leadership) => {}
         }
         self.on_lost(Some(LostReason::Resigned));
         // The other members apply the resignation, although a stuck member cannot confirm it.
@@ -166,7 +166,7 @@ impl Candidate {
 
     /// Returns once this node's election key is rewritten, which is a request to resign
     /// (`candidates.rs`).
-    async fn asked_to_resign(&self, Leadership { key, create_revision, .. }: &Leadership) {
+    async fn wait_for_resign_request(&self, Leadership { key, create_revision, .. }: &Leadership) {
         loop {
             let events = self.store.watch_key(key, Revision(0)).await;
             let has_event = match (self.store.get(key).await, events) {
@@ -175,19 +175,19 @@ impl Candidate {
                 _ => false,
             };
             if !has_event {
-                sleep(PAUSE).await;
+                sleep(CAMPAIGN_DELAY).await;
             }
         }
     }
 
     /// Returns once the local member has been stuck for the lease's TTL, if other voters exist. A
     /// stuck member would otherwise keep renewing the lease, because a keep-alive needs no disk.
-    async fn stuck(&self) {
+    async fn wait_until_stuck(&self) {
         let Some(member) = &self.member else { return std::future::pending().await };
         let ttl = Duration::from_secs(self.ttl_seconds.unsigned_abs());
         let is_stuck = || member.stall().is_some_and(|stall| stall.lasts >= ttl);
         while !is_stuck() || member.reader().voters().len() < 2 {
-            sleep(PAUSE).await;
+            sleep(CAMPAIGN_DELAY).await;
         }
     }
 
@@ -198,7 +198,7 @@ impl Candidate {
         tracing::info!(event, scope = "kat", node, agent, key, ttl, "Became leader: {node}");
         let event = "leadership_state";
         tracing::info!(event, scope = "kat", agent, "leadership state: became leader node={node}");
-        let held = HeldKey {
+        let held = ElectionKey {
             key: leadership.key.clone(),
             create_revision: leadership.create_revision.0,
             since: Some(Timestamp::now()),
@@ -235,7 +235,7 @@ impl Candidate {
             }
             tokio::select! {
                 () = self.leaving.cancelled() => return,
-                () = sleep(PAUSE + random_up_to(PAUSE)) => {}
+                () = sleep(CAMPAIGN_DELAY + random_up_to(CAMPAIGN_DELAY)) => {}
             }
         }
     }
@@ -246,12 +246,12 @@ impl Candidate {
         let Some(Leader { id, key, .. }) = leader else {
             return tracing::debug!("there is no leader");
         };
-        if *id == self.node && Owner::of_key(key) == Some(self.owner) {
+        if *id == self.node && AgentId::of_key(key) == Some(self.owner) {
             return tracing::debug!("the leader has this node's key");
         }
         // Two agents on one machine have the same name.
         let (event, agent) = ("observing_leader", self.owner.to_string());
-        let leader_agent = Owner::of_key(key).map(|owner| owner.to_string());
+        let leader_agent = AgentId::of_key(key).map(|owner| owner.to_string());
         tracing::info!(
             event,
             scope = "kat",

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use tokio::time::sleep;
 
 use kat_proto::ids::Revision;
-use kat_server::config::Stored;
+use kat_server::config::StoredConfig;
 use kat_state::{Compare, Error, KV, Op, OpResult, StateStore};
 
 /// The common prefix of the cluster's UID, name and configuration keys.
@@ -30,29 +30,29 @@ pub(super) const CLUSTER_CONFIG: &str = "/kat/config/cluster_config";
 const UID_FIELD: &str = "clusterUID";
 /// How long to wait before accepting a changed configuration that has no UID field. If a mirror
 /// copied it from another cluster, that cluster's UID key arrives within this time.
-const COPIED_WITHIN: Duration = Duration::from_secs(1);
+const MIRROR_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of attempts for a transaction whose response may have been lost.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// The cluster's UID, name and configuration, as stored under `/kat/config/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cluster {
+pub(super) struct ClusterKeys {
     pub(super) uid: String,
-    pub(super) stored: Stored,
+    pub(super) stored: StoredConfig,
 }
 
 /// The delay before the cluster's keys are read again when they cannot be watched.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Reads the cluster's UID, name and configuration; `None` if the store has no UID.
-pub(super) async fn read(store: &dyn StateStore) -> Result<Option<Cluster>, Error> {
+pub(super) async fn read(store: &dyn StateStore) -> Result<Option<ClusterKeys>, Error> {
     let ([uid, name, config], _) = get_all(store).await?;
-    let stored = Stored {
+    let stored = StoredConfig {
         name: name.as_ref().map(text).unwrap_or_default(),
         cluster_json: config.map_or_else(|| "{}".to_owned(), |it| without_uid(&text(&it)).0),
     };
-    Ok(uid.map(|uid| Cluster { uid: text(&uid), stored }))
+    Ok(uid.map(|uid| ClusterKeys { uid: text(&uid), stored }))
 }
 
 /// Adds the cluster UID to a JSON configuration, which gives the value to store.
@@ -114,11 +114,11 @@ pub(super) async fn replace_config(
 /// to use, and the revision at which the keys were read.
 pub(super) async fn restore(
     store: &dyn StateStore,
-    copy: &Cluster,
+    copy: &ClusterKeys,
     newest: &str,
     is_leader: bool,
 ) -> Result<(String, Revision), Error> {
-    let Cluster { uid, stored: Stored { name, cluster_json } } = copy;
+    let ClusterKeys { uid, stored: StoredConfig { name, cluster_json } } = copy;
     let mut has_waited = false;
     loop {
         let (found, revision) = get_all(store).await?;
@@ -126,7 +126,7 @@ pub(super) async fn restore(
             found[2].as_ref().map_or((cluster_json.clone(), None), |it| without_uid(&text(it)));
         let is_new = found[2].is_some() && named.is_none() && config != newest;
         if is_new && !std::mem::replace(&mut has_waited, true) {
-            sleep(COPIED_WITHIN).await;
+            sleep(MIRROR_DELAY).await;
             continue;
         }
         let has_other_uid = found[0].as_ref().is_some_and(|it| it.value != uid.as_bytes());
@@ -172,9 +172,12 @@ pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
 
 /// Writes the cluster's UID, name and configuration, unless the store has a UID already. Returns
 /// the values that are in the store afterwards.
-pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<Cluster, Error> {
+pub(super) async fn create(
+    store: &dyn StateStore,
+    cluster: &ClusterKeys,
+) -> Result<ClusterKeys, Error> {
     let checks = [Compare { key: CLUSTER_UID.into(), expected_version: Revision(0) }];
-    let Cluster { uid, stored } = cluster;
+    let ClusterKeys { uid, stored } = cluster;
     let puts = [
         Op::put(CLUSTER_UID, uid.as_str()),
         Op::put(CLUSTER_NAME, stored.name.as_str()),
@@ -204,7 +207,7 @@ pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<
     }
 }
 
-fn log_created(cluster: &Cluster) {
+fn log_created(cluster: &ClusterKeys) {
     let uid = cluster.uid.as_str();
     tracing::info!(event = "cluster_uid", key = CLUSTER_UID, uid, "Cluster UID stored");
     let key = CLUSTER_CONFIG;

@@ -45,10 +45,10 @@ mod space;
 mod status;
 mod survivors;
 
-pub use access::wire::{Cause, Goal, Laggard, Revoked, RotationState};
+pub use access::wire::{LagCause, LaggingMember, RevocationResult, RotationGoal, RotationState};
 pub use apply::apply_config;
 pub use backup::Progress;
-pub use backup::partial::{Partial, cannot_write};
+pub use backup::partial::{PartialFile, cannot_write};
 pub use commands::cert::{ClientFiles, issue_certificate, list_certificates, write_certificate};
 pub use commands::client_only::{
     RemoteStore, init_client_only, run_client_only, with_external_store,
@@ -61,17 +61,18 @@ pub use commands::recover::{StoppedNode, examine};
 pub use commands::run::{run, run_or_init};
 pub use commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
 pub use commands::snapshot_restore::{
-    Fetched, PlannedRestore, RestoreOptions, RestorePlan, Restored, plan as plan_restore, plan_from,
+    ArchiveSnapshot, PlannedRestore, RestoreOptions, RestorePlan, RestoreResult,
+    plan as plan_restore, plan_from,
 };
 pub use commands::snapshot_save::{
-    Saved, Target, save as save_snapshot, save_remote, save_with_warning,
+    SavedSnapshot, SnapshotTarget, save as save_snapshot, save_remote, save_with_warning,
 };
 pub use commands::snapshot_upload::upload_snapshot;
 pub use commands::status::{Status, StoppedStatus, status, verdict};
 pub use commands::token_file::{read as read_secret, unreadable as unreadable_token};
 pub use context::facts::{
     Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
-    LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role,
+    LargePrefix, LogPosition, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
 pub use dashboard::serve as serve_dashboard;
 pub use data_dir::paths::{Paths, choose as choose_paths};
@@ -79,5 +80,14 @@ pub use data_dir::place::{local_node, of as place_of};
 pub use data_dir::remember::{client_certificate, endpoint, endpoints_of_members, remember};
 pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub use moves::reconnect::{ROUTE as RECONNECT, Reconnection};
-pub use runtime::lifecycle::{OnReady, Ready};
-pub use status::{Setup, Verdict, at_endpoints, direct_fixes, judge};
+pub use runtime::lifecycle::{OnReady, ReadyInfo};
+pub use status::{ClusterSetup, Verdict, at_endpoints, direct_fixes, judge};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    ArchiveSnapshot as Fetched, ClusterSetup as Setup, LagCause as Cause, LaggingMember as Laggard,
+    LogPosition as Position, PartialFile as Partial, ReadyInfo as Ready, RestoreResult as Restored,
+    RevocationResult as Revoked, RotationGoal as Goal, SavedSnapshot as Saved,
+    SnapshotTarget as Target,
+};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::{join, space};
 use kat_core::replica;
 use kat_server::config::{Config, Spec};
-use kat_server::member::{self, History, lease_ttl_min};
+use kat_server::member::{self, HistoryRetention, lease_ttl_min};
 use kat_wire::api;
 
 /// Returns the raft and store options. The store's quota may depend on the size of the file system
@@ -24,7 +24,7 @@ pub(super) fn api_options(config: &Config) -> api::Options {
         txn_ops_max: config.spec.max_txn_ops,
         request_bytes_max: config.spec.max_request_bytes,
         adds_members: false,
-        agent_keys: Some(join::KEYS),
+        agent_keys: Some(join::AGENT_ONLY_PREFIX),
         is_extensive: config.spec.metrics == "extensive",
         ..api::Options::default()
     }
@@ -34,16 +34,16 @@ pub(super) fn api_options(config: &Config) -> api::Options {
 /// of the data directory's file system.
 pub(super) fn quota(mib: u64, data_dir: &Path) -> i64 {
     let bytes = match mib {
-        0 => space::share(data_dir),
+        0 => space::default_quota(data_dir),
         mib => mib.saturating_mul(1 << 20),
     };
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 /// How much history automatic compaction keeps.
-pub(super) fn history(spec: &Spec) -> History {
+pub(super) fn history(spec: &Spec) -> HistoryRetention {
     match u64::from(spec.store_compaction_hours) {
-        0 => History::All,
-        hours => History::Period(Duration::from_secs(3600 * hours)),
+        0 => HistoryRetention::All,
+        hours => HistoryRetention::Period(Duration::from_secs(3600 * hours)),
     }
 }

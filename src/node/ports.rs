@@ -19,23 +19,23 @@ use kat_server::process::check_open_files;
 use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
 
 /// The listen backlog: how many connections may queue until the node accepts them.
-const WAITING_MAX: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// The bound TCP listeners of a node, before TLS is added. Connections queue until they are served.
 pub(super) struct Ports {
-    clients: Vec<Bound>,
-    peers: Vec<Bound>,
-    joining: Vec<Bound>,
-    metrics: Vec<Bound>,
+    clients: Vec<BoundListener>,
+    peers: Vec<BoundListener>,
+    joining: Vec<BoundListener>,
+    metrics: Vec<BoundListener>,
 }
 
-struct Bound {
+struct BoundListener {
     listener: Listener,
     is_secure: bool,
 }
 
 /// The listeners of a node, with TLS where it is needed.
-pub(super) struct Served {
+pub(super) struct NodeListeners {
     /// The client, peer and metrics listeners of the node's member.
     pub(super) member: Listeners,
     /// The listeners of the join port, to which new nodes connect.
@@ -86,8 +86,8 @@ impl Ports {
     }
 
     /// Adds TLS to the listeners that need it. If `tls` is `None`, those listeners are closed.
-    pub(super) fn secure(self, tls: Option<&NodeTls>) -> Served {
-        Served {
+    pub(super) fn secure(self, tls: Option<&NodeTls>) -> NodeListeners {
+        NodeListeners {
             member: Listeners {
                 clients: secure(self.clients, tls.map(|tls| &tls.clients)),
                 peers: secure(self.peers, tls.map(|tls| &tls.members)),
@@ -98,8 +98,8 @@ impl Ports {
     }
 }
 
-fn secure(ports: Vec<Bound>, tls: Option<&Tls>) -> Vec<Listener> {
-    let secure = |Bound { listener, is_secure }| match (is_secure, tls) {
+fn secure(ports: Vec<BoundListener>, tls: Option<&Tls>) -> Vec<Listener> {
+    let secure = |BoundListener { listener, is_secure }| match (is_secure, tls) {
         (false, _) => Some(listener),
         (true, None) => None,
         (true, Some(tls)) => Some(listener.with(ListenerConfig {
@@ -113,38 +113,41 @@ fn secure(ports: Vec<Bound>, tls: Option<&Tls>) -> Vec<Listener> {
 
 /// Binds all addresses; the bool marks an address for TLS. If the machine has no IPv6 loopback
 /// address, that address is skipped, unless it is the only one.
-async fn bind_all(places: &[(SocketAddr, bool)], config: &Config) -> Result<Vec<Bound>, Report> {
-    let mut bound: Vec<Bound> = Vec::new();
+async fn bind_all(
+    places: &[(SocketAddr, bool)],
+    config: &Config,
+) -> Result<Vec<BoundListener>, Report> {
+    let mut bound: Vec<BoundListener> = Vec::new();
     for (at, (address, is_secure)) in places.iter().enumerate() {
         if places[..at].iter().any(|(before, _)| before == address) {
             continue;
         }
         // The network of this machine may come up later than the node.
         let listener = match address.ip() == config.address.ip && !address.ip().is_loopback() {
-            true => bind_early(*address),
+            true => bind_with_freebind(*address),
             false => TcpListener::bind(address).await,
         };
         match listener {
             Ok(listener) => {
-                bound.push(Bound { listener: listener.into(), is_secure: *is_secure });
+                bound.push(BoundListener { listener: listener.into(), is_secure: *is_secure });
             }
             Err(why) if is_absent(*address, &why) && places.len() > 1 => {
                 tracing::debug!(%address, "this machine does not have the address");
             }
-            Err(why) => return Err(refused(*address, &why)),
+            Err(why) => return Err(bind_error(*address, &why)),
         }
     }
     Ok(bound)
 }
 
 /// Binds an address that this machine may not have yet.
-fn bind_early(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_with_freebind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true).ok();
     // Without this option, an address that this machine lacks is refused below.
     set_ip_freebind(&socket, true).ok();
     socket.bind(address)?;
-    socket.listen(WAITING_MAX)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 fn is_absent(address: SocketAddr, why: &io::Error) -> bool {
@@ -152,7 +155,7 @@ fn is_absent(address: SocketAddr, why: &io::Error) -> bool {
     address.is_ipv6() && address.ip().is_loopback() && kinds.contains(&why.kind())
 }
 
-fn refused(address: SocketAddr, why: &io::Error) -> Report {
+fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
     match why.kind() {
         io::ErrorKind::PermissionDenied => {
             let what = format!("this user may not listen on {address}");
@@ -215,7 +218,7 @@ mod tests {
     #[test]
     fn a_privileged_port_is_a_matter_of_permission() {
         let address = "127.0.0.1:79".parse().unwrap();
-        assert_eq!(refused(address, &io::ErrorKind::PermissionDenied.into()).exit, 4);
+        assert_eq!(bind_error(address, &io::ErrorKind::PermissionDenied.into()).exit, 4);
     }
 
     #[tokio::test]

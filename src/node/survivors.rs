@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use tempfile::tempdir;
 use tokio::time::timeout;
 
-use crate::admin::Refusal;
-use crate::context::facts::Position;
+use crate::admin::ErrorResponse;
+use crate::context::facts::LogPosition;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
 use crate::data_dir::place::last_written;
@@ -31,15 +31,15 @@ use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
 use kat_server::process::START;
 use kat_wire::api::AgentClient;
-use kat_wire::net::tls::Revoked;
+use kat_wire::net::tls::RevokedCertificate;
 use kat_wire::transport::OPEN_TO_REVOKED;
 
 /// The peer port route at which a member reports its log position. The caller appends its cluster
 /// id, then `?` and its member id.
-pub(super) const PAGE: &str = OPEN_TO_REVOKED;
+pub(super) const POSITION_ROUTE: &str = OPEN_TO_REVOKED;
 
 /// The join port route for the position request, for a caller whose CA was replaced.
-pub(super) const ON_JOIN_PORT: &str = "/join/position/";
+pub(super) const JOIN_POSITION_ROUTE: &str = "/join/position/";
 
 /// The timeout for a member's response. All members are queried concurrently.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -47,9 +47,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// A member's response to the position request: its log position, and its relation to the caller's
 /// cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answer {
-    cluster: Relation,
-    position: Position,
+pub(super) struct PositionResponse {
+    cluster: ClusterRelation,
+    position: LogPosition,
     /// The term and log index that the caller has acknowledged, as far as the responder knows. If
     /// the caller restarts with less, the responder refuses it.
     #[serde(default)]
@@ -63,13 +63,14 @@ pub(super) struct Answer {
     replaced_by: Option<String>,
 }
 
-impl Answer {
+impl PositionResponse {
     /// Parses the response from the peer URL of a member.
-    pub(super) fn parse(body: &[u8], member: &Member) -> Result<Answer, String> {
-        let mut answer: Answer = serde_json::from_slice(body).map_err(|why| why.to_string())?;
+    pub(super) fn parse(body: &[u8], member: &Member) -> Result<PositionResponse, String> {
+        let mut answer: PositionResponse =
+            serde_json::from_slice(body).map_err(|why| why.to_string())?;
         let is_successor = answer.predecessors.contains(&MemberId(member.id).to_string());
-        if answer.cluster == Relation::Other && is_successor {
-            answer.cluster = Relation::Recovered;
+        if answer.cluster == ClusterRelation::Other && is_successor {
+            answer.cluster = ClusterRelation::Recovered;
         }
         Ok(answer)
     }
@@ -78,10 +79,12 @@ impl Answer {
     /// proves a replacement. An unrelated cluster at the member's address proves nothing.
     pub(super) fn replacement(self, member: &Member) -> Option<String> {
         match self.cluster {
-            Relation::Recovered if member.name.is_empty() => Some(member.peer_ur_ls.join(", ")),
-            Relation::Recovered => Some(member.name.clone()),
-            Relation::Same => self.replaced_by,
-            Relation::Other => None,
+            ClusterRelation::Recovered if member.name.is_empty() => {
+                Some(member.peer_ur_ls.join(", "))
+            }
+            ClusterRelation::Recovered => Some(member.name.clone()),
+            ClusterRelation::Same => self.replaced_by,
+            ClusterRelation::Other => None,
         }
     }
 }
@@ -90,7 +93,7 @@ impl Answer {
 /// new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Relation {
+enum ClusterRelation {
     /// The responder and the caller are in the same cluster.
     Same,
     /// The responder was in the caller's cluster until it was recovered or restored.
@@ -100,19 +103,19 @@ enum Relation {
 }
 
 /// Another member of the cluster, with its position response or the reason why there is none.
-pub(super) struct Other {
+pub(super) struct PeerPosition {
     pub(super) member: Member,
-    answer: Result<Answer, String>,
+    answer: Result<PositionResponse, String>,
 }
 
 /// Returns the peer port route that reports this member's log position.
-pub(super) fn for_members() -> Router<NodeContext> {
-    Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
+pub(super) fn peer_router() -> Router<NodeContext> {
+    Router::new().route(&format!("{POSITION_ROUTE}{{cluster}}"), get(answer))
 }
 
 /// Returns the join port route that reports whether this cluster has replaced the caller's.
-pub(super) fn for_join_port() -> Router<NodeContext> {
-    Router::new().route(&format!("{ON_JOIN_PORT}{{cluster}}"), get(answer_outsider))
+pub(super) fn join_port_router() -> Router<NodeContext> {
+    Router::new().route(&format!("{JOIN_POSITION_ROUTE}{{cluster}}"), get(answer_outsider))
 }
 
 /// Responds to a caller without a valid certificate. The caller learns only whether this cluster
@@ -120,34 +123,40 @@ pub(super) fn for_join_port() -> Router<NodeContext> {
 async fn answer_outsider(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
-) -> Result<Json<Answer>, Refusal> {
+) -> Result<Json<PositionResponse>, ErrorResponse> {
     let cluster = relation(&local, &asking);
-    if cluster == Relation::Same {
+    if cluster == ClusterRelation::Same {
         let fix = "kat-agent token create   on a member prints the command to join again";
         return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
     }
     let data_dir = local.paths.data_dir.clone();
     let read = spawn_blocking(move || lineage::predecessors(&data_dir));
     let predecessors = read.await.unwrap_or_default();
-    let position = Position::new((LogIndex(0), Term(0)), 0, None);
-    Ok(Json(Answer { cluster, position, promised: (0, 0), predecessors, replaced_by: None }))
+    let position = LogPosition::new((LogIndex(0), Term(0)), 0, None);
+    Ok(Json(PositionResponse {
+        cluster,
+        position,
+        promised: (0, 0),
+        predecessors,
+        replaced_by: None,
+    }))
 }
 
-fn relation(local: &NodeContext, asking: &str) -> Relation {
+fn relation(local: &NodeContext, asking: &str) -> ClusterRelation {
     let asking = ClusterId(u64::from_str_radix(asking, 16).unwrap_or_default());
     match local.replica.identity().cluster == asking {
-        true => Relation::Same,
-        false if local.replica.was_cluster(asking) => Relation::Recovered,
-        false => Relation::Other,
+        true => ClusterRelation::Same,
+        false if local.replica.was_cluster(asking) => ClusterRelation::Recovered,
+        false => ClusterRelation::Other,
     }
 }
 
 async fn answer(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
-    revoked: Option<Extension<Revoked>>,
+    revoked: Option<Extension<RevokedCertificate>>,
     uri: Uri,
-) -> Result<Json<Answer>, Refusal> {
+) -> Result<Json<PositionResponse>, ErrorResponse> {
     if revoked.is_some() {
         return answer_outsider(State(local), UrlPath(asking)).await;
     }
@@ -157,47 +166,51 @@ async fn answer(
     let data_dir = local.paths.data_dir.clone();
     let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
     let (written, predecessors) = spawn_blocking(read).await.unwrap_or_default();
-    let position = Position::new(last, replica.reader().revision(), written);
+    let position = LogPosition::new(last, replica.reader().revision(), written);
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));
     let cluster = relation(&local, &asking);
     let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
-    Ok(Json(Answer { cluster, position, promised, predecessors, replaced_by }))
+    Ok(Json(PositionResponse { cluster, position, promised, predecessors, replaced_by }))
 }
 
 /// Queries the log positions of `members`, authenticating as this node with the keys in `pki_dir`.
-pub(super) async fn ask(
+pub(super) async fn query_positions(
     own: Identity,
     node: &Subject,
     pki_dir: &Path,
     members: Vec<Member>,
-) -> Vec<Other> {
-    let page = format!("{PAGE}{}?{}", own.cluster, own.member);
+) -> Vec<PeerPosition> {
+    let page = format!("{POSITION_ROUTE}{}?{}", own.cluster, own.member);
     // The certificate is read for each connection.
     let folder = tempdir().map_err(|why| format!("cannot create a temporary directory: {why}"));
     let client = folder.as_ref().map_err(Clone::clone).and_then(|folder| {
         let tls = Pki::for_command(pki_dir, node, &folder.path().join("node.crt"));
         tls.map(AgentClient::new).map_err(|why| why.what)
     });
-    join_all(members.into_iter().map(|member| look(&client, &page, member))).await
+    join_all(members.into_iter().map(|member| query_position(&client, &page, member))).await
 }
 
-async fn look(client: &Result<AgentClient, String>, page: &str, member: Member) -> Other {
-    let answer = timeout(ANSWER_WITHIN, question(client, page, &member)).await;
+async fn query_position(
+    client: &Result<AgentClient, String>,
+    page: &str,
+    member: Member,
+) -> PeerPosition {
+    let answer = timeout(ANSWER_WITHIN, request_position(client, page, &member)).await;
     let answer = answer.unwrap_or_else(|_elapsed| Err("timed out".to_owned()));
-    Other { member, answer }
+    PeerPosition { member, answer }
 }
 
-async fn question(
+async fn request_position(
     client: &Result<AgentClient, String>,
     page: &str,
     member: &Member,
-) -> Result<Answer, String> {
+) -> Result<PositionResponse, String> {
     let client = client.as_ref().map_err(Clone::clone)?;
     let mut failure = "it has no address".to_owned();
     for url in &member.peer_ur_ls {
         match client.ask(url, page, None, ANSWER_WITHIN).await {
-            Ok((StatusCode::OK, body)) => return Answer::parse(&body, member),
+            Ok((StatusCode::OK, body)) => return PositionResponse::parse(&body, member),
             Ok((status, _)) => failure = format!("it has no such route ({status})"),
             Err(why) => failure = reason(&why.to_string()),
         }
@@ -205,7 +218,7 @@ async fn question(
     Err(failure)
 }
 
-impl Other {
+impl PeerPosition {
     /// Returns the member's name for messages to the operator.
     pub(super) fn name(&self) -> &str {
         match self.member.name.as_str() {
@@ -215,7 +228,7 @@ impl Other {
     }
 }
 
-impl fmt::Display for Other {
+impl fmt::Display for PeerPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.answer {
             Ok(answer) => answer.position.fmt(f),
@@ -229,7 +242,7 @@ impl fmt::Display for Other {
 
 /// The advice of `kat-agent recover`, based on the positions of the members that responded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Advice {
+pub(super) enum RecoveryAdvice {
     /// Recover from this node: no member that responded has newer data.
     UseThis,
     /// Recover from the named member, whose data is newer.
@@ -245,39 +258,47 @@ pub(super) enum Advice {
     Choose {
         recovered: String,
         /// The log position of the recovered node.
-        position: Position,
+        position: LogPosition,
         /// The newest log position among the members that were not recovered.
-        of_others: Position,
+        of_others: LogPosition,
     },
 }
 
-impl Advice {
+impl RecoveryAdvice {
     /// Computes the advice from this node's log position and term, and the other members'
     /// responses.
-    pub(super) fn new(has_vote: bool, position: Position, term: Term, others: &[Other]) -> Advice {
-        let of = |relation: Relation| {
+    pub(super) fn new(
+        has_vote: bool,
+        position: LogPosition,
+        term: Term,
+        others: &[PeerPosition],
+    ) -> RecoveryAdvice {
+        let of = |relation: ClusterRelation| {
             let answers = others.iter().filter_map(|it| Some((it, it.answer.as_ref().ok()?)));
             answers.filter(move |(_, answer)| answer.cluster == relation)
         };
         let has_kept = (term.0, position.index);
-        let is_refused = of(Relation::Same).any(|(_, answer)| has_kept < answer.promised);
-        let is_voter = |other: &&Other| !other.member.is_learner;
+        let is_refused = of(ClusterRelation::Same).any(|(_, answer)| has_kept < answer.promised);
+        let is_voter = |other: &&PeerPosition| !other.member.is_learner;
         let voters = others.iter().filter(is_voter).count() + usize::from(has_vote);
-        let up = of(Relation::Same).filter(|(other, _)| is_voter(other)).count();
+        let up = of(ClusterRelation::Same).filter(|(other, _)| is_voter(other)).count();
         let has_quorum = up + usize::from(has_vote && !is_refused) > voters / 2;
-        let newest = of(Relation::Same).max_by_key(|(_, answer)| answer.position.age());
-        let newer = newest.filter(|(_, answer)| answer.position.age() > position.age());
-        let name = |(other, _): (&Other, &Answer)| other.name().to_owned();
-        match (of(Relation::Recovered).next(), newest) {
-            (Some(recovered), _) if has_quorum => Advice::Choose {
+        let newest = of(ClusterRelation::Same).max_by_key(|(_, answer)| answer.position.recency());
+        let newer = newest.filter(|(_, answer)| answer.position.recency() > position.recency());
+        let name = |(other, _): (&PeerPosition, &PositionResponse)| other.name().to_owned();
+        match (of(ClusterRelation::Recovered).next(), newest) {
+            (Some(recovered), _) if has_quorum => RecoveryAdvice::Choose {
                 recovered: name(recovered),
                 position: recovered.1.position,
                 of_others: newer.map_or(position, |(_, answer)| answer.position),
             },
-            (Some(recovered), _) => Advice::Join(name(recovered)),
-            (None, Some(member)) if has_quorum && is_refused => Advice::JoinAgain(name(member)),
-            (None, _) if has_quorum => Advice::Start,
-            (None, _) => newer.map_or(Advice::UseThis, |member| Advice::UseOther(name(member))),
+            (Some(recovered), _) => RecoveryAdvice::Join(name(recovered)),
+            (None, Some(member)) if has_quorum && is_refused => {
+                RecoveryAdvice::JoinAgain(name(member))
+            }
+            (None, _) if has_quorum => RecoveryAdvice::Start,
+            (None, _) => newer
+                .map_or(RecoveryAdvice::UseThis, |member| RecoveryAdvice::UseOther(name(member))),
         }
     }
 
@@ -285,15 +306,15 @@ impl Advice {
     /// proceed.
     pub(super) fn refusal(&self) -> Option<Report> {
         let (what, fix) = match self {
-            Advice::UseThis => return None,
-            Advice::UseOther(name) => (
+            RecoveryAdvice::UseThis => return None,
+            RecoveryAdvice::UseOther(name) => (
                 format!("{name} has newer data than this node"),
                 format!(
                     "stop {name}, and there run   kat-agent recover\n\
                      or lose what only {name} has: --allow-older"
                 ),
             ),
-            Advice::Start => (
+            RecoveryAdvice::Start => (
                 "the cluster has not lost its quorum: it lacks only this node".to_owned(),
                 format!(
                     "{START}   starts this node\n\
@@ -301,7 +322,7 @@ impl Advice {
                      if the others are given up, stop them first"
                 ),
             ),
-            Advice::Join(name) => (
+            RecoveryAdvice::Join(name) => (
                 format!("{name} was recovered or restored already, without this node"),
                 format!(
                     "on {name}, kat-agent token create   prints the command with which this node \
@@ -309,7 +330,7 @@ impl Advice {
                      if {name} is given up, stop it first"
                 ),
             ),
-            Advice::JoinAgain(name) => (
+            RecoveryAdvice::JoinAgain(name) => (
                 "the other nodes have a quorum, and refuse this one: its data is old".to_owned(),
                 format!(
                     "start this node with its last data directory\n\
@@ -317,7 +338,7 @@ impl Advice {
                      with which this node joins again"
                 ),
             ),
-            Advice::Choose { recovered, position, of_others } => (
+            RecoveryAdvice::Choose { recovered, position, of_others } => (
                 format!("two clusters exist: {recovered} was recovered, and the others still run"),
                 format!(
                     "choose the one to keep, and stop the nodes of the other one\n\
@@ -333,21 +354,23 @@ impl Advice {
     }
 }
 
-impl fmt::Display for Advice {
+impl fmt::Display for RecoveryAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Advice::UseThis => {
+            RecoveryAdvice::UseThis => {
                 f.write_str("this node, unless one that does not answer has newer data")
             }
-            Advice::UseOther(name) => write!(f, "{name}, which has newer data"),
-            Advice::Start => f.write_str("no recovery: start this node, and there is a quorum"),
-            Advice::Join(name) => {
+            RecoveryAdvice::UseOther(name) => write!(f, "{name}, which has newer data"),
+            RecoveryAdvice::Start => {
+                f.write_str("no recovery: start this node, and there is a quorum")
+            }
+            RecoveryAdvice::Join(name) => {
                 write!(f, "to join {name}, which was recovered or restored already")
             }
-            Advice::JoinAgain(name) => {
+            RecoveryAdvice::JoinAgain(name) => {
                 write!(f, "to join {name} again: there is a quorum, which refuses old data")
             }
-            Advice::Choose { recovered, .. } => write!(
+            RecoveryAdvice::Choose { recovered, .. } => write!(
                 f,
                 "none: {recovered} was recovered, and the others have a quorum. Choose one of the \
                  two clusters"
@@ -360,12 +383,16 @@ impl fmt::Display for Advice {
 mod tests {
     use super::*;
 
-    fn position(term: u64, index: u64) -> Position {
-        Position::new((LogIndex(index), Term(term)), 1, None)
+    fn position(term: u64, index: u64) -> LogPosition {
+        LogPosition::new((LogIndex(index), Term(term)), 1, None)
     }
 
-    fn other(name: &str, is_learner: bool, answer: Option<(Relation, Position)>) -> Other {
-        let answer = answer.map(|(cluster, position)| Answer {
+    fn other(
+        name: &str,
+        is_learner: bool,
+        answer: Option<(ClusterRelation, LogPosition)>,
+    ) -> PeerPosition {
+        let answer = answer.map(|(cluster, position)| PositionResponse {
             cluster,
             position,
             promised: (0, 0),
@@ -373,7 +400,7 @@ mod tests {
             replaced_by: None,
         });
         let member = Member { name: name.to_owned(), is_learner, ..Member::default() };
-        Other { member, answer: answer.ok_or_else(|| "refused".to_owned()) }
+        PeerPosition { member, answer: answer.ok_or_else(|| "refused".to_owned()) }
     }
 
     #[test]
@@ -382,7 +409,7 @@ mod tests {
         let replacement = |cluster: &str, more: &str| {
             let position = r#""position": {"term": 1, "index": 1, "revision": 1}"#;
             let body = format!(r#"{{"cluster": "{cluster}", {position}{more}}}"#);
-            Answer::parse(body.as_bytes(), &member).unwrap().replacement(&member)
+            PositionResponse::parse(body.as_bytes(), &member).unwrap().replacement(&member)
         };
         let by = |name: &str| Some(name.to_owned());
         assert_eq!(replacement("recovered", ""), by("a"));
@@ -395,42 +422,50 @@ mod tests {
 
     #[test]
     fn the_member_with_the_newest_data_is_recommended() {
-        let advice = |has_vote, others: &[Other]| {
-            let advice = Advice::new(has_vote, position(3, 10), Term(3), others);
-            assert_eq!(advice.refusal().is_none(), advice == Advice::UseThis);
+        let advice = |has_vote, others: &[PeerPosition]| {
+            let advice = RecoveryAdvice::new(has_vote, position(3, 10), Term(3), others);
+            assert_eq!(advice.refusal().is_none(), advice == RecoveryAdvice::UseThis);
             advice
         };
         let down = |name| other(name, false, None);
-        let up =
-            |name, term, index| other(name, false, Some((Relation::Same, position(term, index))));
-        let learner = |index| other("d", true, Some((Relation::Same, position(3, index))));
-        assert_eq!(advice(true, &[down("b"), down("c")]), Advice::UseThis);
-        assert_eq!(advice(true, &[down("b"), up("c", 1, 1)]), Advice::Start);
+        let up = |name, term, index| {
+            other(name, false, Some((ClusterRelation::Same, position(term, index))))
+        };
+        let learner = |index| other("d", true, Some((ClusterRelation::Same, position(3, index))));
+        assert_eq!(advice(true, &[down("b"), down("c")]), RecoveryAdvice::UseThis);
+        assert_eq!(advice(true, &[down("b"), up("c", 1, 1)]), RecoveryAdvice::Start);
         let lost = || [down("b"), down("c"), down("e")];
-        let of = |mut others: Vec<Other>| {
+        let of = |mut others: Vec<PeerPosition>| {
             others.extend(lost());
             advice(true, &others)
         };
-        assert_eq!(of(vec![up("d", 2, 99)]), Advice::UseThis, "its term is older");
-        assert_eq!(of(vec![up("d", 3, 10)]), Advice::UseThis, "it has the same");
-        assert_eq!(of(vec![up("d", 3, 11)]), Advice::UseOther("d".to_owned()));
-        assert_eq!(of(vec![up("d", 4, 1)]), Advice::UseOther("d".to_owned()));
-        assert_eq!(of(vec![learner(11)]), Advice::UseOther("d".to_owned()));
-        assert_eq!(advice(false, &[down("b"), learner(9)]), Advice::UseThis);
-        assert_eq!(advice(false, &[up("b", 3, 10)]), Advice::Start, "it has a quorum without us");
+        assert_eq!(of(vec![up("d", 2, 99)]), RecoveryAdvice::UseThis, "its term is older");
+        assert_eq!(of(vec![up("d", 3, 10)]), RecoveryAdvice::UseThis, "it has the same");
+        assert_eq!(of(vec![up("d", 3, 11)]), RecoveryAdvice::UseOther("d".to_owned()));
+        assert_eq!(of(vec![up("d", 4, 1)]), RecoveryAdvice::UseOther("d".to_owned()));
+        assert_eq!(of(vec![learner(11)]), RecoveryAdvice::UseOther("d".to_owned()));
+        assert_eq!(advice(false, &[down("b"), learner(9)]), RecoveryAdvice::UseThis);
+        assert_eq!(
+            advice(false, &[up("b", 3, 10)]),
+            RecoveryAdvice::Start,
+            "it has a quorum without us"
+        );
         let of_other = |relation| other("b", false, Some((relation, position(9, 9))));
-        let recovered = of_other(Relation::Recovered);
-        assert_eq!(advice(true, &[recovered, down("c")]), Advice::Join("b".to_owned()));
+        let recovered = of_other(ClusterRelation::Recovered);
+        assert_eq!(advice(true, &[recovered, down("c")]), RecoveryAdvice::Join("b".to_owned()));
         // An interrupted recovery resumes.
-        assert_eq!(advice(true, &[of_other(Relation::Other), down("c")]), Advice::UseThis);
+        assert_eq!(
+            advice(true, &[of_other(ClusterRelation::Other), down("c")]),
+            RecoveryAdvice::UseThis
+        );
     }
 
     #[test]
     fn the_operator_chooses_between_a_recovered_node_and_a_quorum() {
         let of = |name, relation, index| other(name, false, Some((relation, position(3, index))));
-        let others = [of("a", Relation::Recovered, 12), of("b", Relation::Same, 11)];
-        let advice = |own| Advice::new(true, position(3, own), Term(3), &others);
-        let choose = |others| Advice::Choose {
+        let others = [of("a", ClusterRelation::Recovered, 12), of("b", ClusterRelation::Same, 11)];
+        let advice = |own| RecoveryAdvice::new(true, position(3, own), Term(3), &others);
+        let choose = |others| RecoveryAdvice::Choose {
             recovered: "a".to_owned(),
             position: position(3, 12),
             of_others: position(3, others),
@@ -444,19 +479,23 @@ mod tests {
     #[test]
     fn a_node_that_the_others_refuse_is_not_to_be_started() {
         let refusing = |name, index| {
-            let mut other = other(name, false, Some((Relation::Same, position(3, index))));
+            let mut other = other(name, false, Some((ClusterRelation::Same, position(3, index))));
             other.answer.as_mut().unwrap().promised = (4, 10);
             other
         };
-        let advice =
-            |term, others: &[Other]| Advice::new(true, position(3, 10), Term(term), others);
+        let advice = |term, others: &[PeerPosition]| {
+            RecoveryAdvice::new(true, position(3, 10), Term(term), others)
+        };
         let one = |index| [refusing("b", index), other("c", false, None)];
-        assert_eq!(advice(4, &one(11)), Advice::Start);
-        assert_eq!(advice(3, &one(11)), Advice::UseOther("b".to_owned()));
-        assert_eq!(advice(3, &one(10)), Advice::UseThis, "it has the same");
+        assert_eq!(advice(4, &one(11)), RecoveryAdvice::Start);
+        assert_eq!(advice(3, &one(11)), RecoveryAdvice::UseOther("b".to_owned()));
+        assert_eq!(advice(3, &one(10)), RecoveryAdvice::UseThis, "it has the same");
         let two = [refusing("b", 11), refusing("c", 10)];
-        assert_eq!(advice(3, &two), Advice::JoinAgain("b".to_owned()));
-        let recovered = other("a", false, Some((Relation::Recovered, position(3, 9))));
-        assert_eq!(advice(3, &[recovered, refusing("b", 11)]), Advice::Join("a".to_owned()));
+        assert_eq!(advice(3, &two), RecoveryAdvice::JoinAgain("b".to_owned()));
+        let recovered = other("a", false, Some((ClusterRelation::Recovered, position(3, 9))));
+        assert_eq!(
+            advice(3, &[recovered, refusing("b", 11)]),
+            RecoveryAdvice::Join("a".to_owned())
+        );
     }
 }

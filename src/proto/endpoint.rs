@@ -105,7 +105,7 @@ fn parse(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
     let scheme = scheme.to_ascii_lowercase();
     let rest = after.strip_prefix("//");
     let socket = match (scheme.as_str(), rest.unwrap_or(after)) {
-        ("http" | "https", _) => tcp(rest.ok_or(BadUrl::Address)?, port_default)?,
+        ("http" | "https", _) => parse_tcp_socket(rest.ok_or(BadUrl::Address)?, port_default)?,
         ("unix" | "unixs", "") => return Err(BadUrl::Address),
         ("unix" | "unixs", path) => Socket::Unix(path.into()),
         _ => return Err(BadUrl::Scheme),
@@ -113,7 +113,7 @@ fn parse(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
     Ok(Endpoint { is_secure: scheme.ends_with('s'), socket })
 }
 
-fn tcp(rest: &str, port_default: Option<u16>) -> Result<Socket, BadUrl> {
+fn parse_tcp_socket(rest: &str, port_default: Option<u16>) -> Result<Socket, BadUrl> {
     let (address, has_path) = rest.split_once('/').map_or((rest, false), |(it, _)| (it, true));
     let port = match address.rsplit_once(':') {
         // A colon inside the brackets of an IPv6 address is not the port separator.

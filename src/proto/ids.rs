@@ -54,7 +54,7 @@ impl MemberId {
     pub fn derived(peer_urls: &[String], salt: &str) -> MemberId {
         let mut sorted: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
         sorted.sort_unstable();
-        MemberId(head_of_sha1(format!("{}{salt}", sorted.concat()).as_bytes()))
+        MemberId(sha1_prefix(format!("{}{salt}", sorted.concat()).as_bytes()))
     }
 }
 
@@ -64,11 +64,11 @@ impl ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort_unstable();
         let bytes: Vec<u8> = sorted.iter().flat_map(|member| member.0.to_be_bytes()).collect();
-        ClusterId(head_of_sha1(&bytes))
+        ClusterId(sha1_prefix(&bytes))
     }
 }
 
-fn head_of_sha1(bytes: &[u8]) -> u64 {
+fn sha1_prefix(bytes: &[u8]) -> u64 {
     let hash = Sha1::digest(bytes);
     let head = hash.first_chunk().expect("SHA-1 has twenty bytes");
     u64::from_be_bytes(*head)

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::config::Invalid;
-use kat_core::engine::pinned::Changed;
+use crate::config::InvalidConfig;
+use kat_core::engine::pinned::DirectoryChanged;
 pub use kat_proto::report::{Kind, Report, damaged, newer, quoted};
 use kat_state::{Denial, Error, Fault, Obstacle};
 
@@ -15,7 +15,7 @@ use kat_state::{Denial, Error, Fault, Obstacle};
 #[error("{0}")]
 pub enum Failure {
     /// The configuration is invalid.
-    Config(Box<Invalid>),
+    Config(Box<InvalidConfig>),
     /// Any error other than an invalid configuration.
     Other(Box<Report>),
 }
@@ -52,8 +52,8 @@ impl Failure {
     }
 }
 
-impl From<Invalid> for Failure {
-    fn from(invalid: Invalid) -> Failure {
+impl From<InvalidConfig> for Failure {
+    fn from(invalid: InvalidConfig) -> Failure {
         Failure::Config(Box::new(invalid))
     }
 }
@@ -66,7 +66,7 @@ impl From<Report> for Failure {
 
 /// Converts a file system error to a report. `doing` completes the message "cannot ... PATH".
 pub fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
-    if let Some(changed) = why.get_ref().and_then(|why| why.downcast_ref::<Changed>()) {
+    if let Some(changed) = why.get_ref().and_then(|why| why.downcast_ref::<DirectoryChanged>()) {
         return changed.into();
     }
     let what = format!("cannot {doing} {}", path.display());

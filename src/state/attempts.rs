@@ -14,17 +14,17 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{Error, Fault, Obstacle, Result, is_stale_identity};
+use crate::error::{Error, Fault, Obstacle, Result, is_stale_token};
 use crate::login::Login;
 use crate::route::{Clients, Route};
 use crate::send_once::SendOnce;
-use crate::traffic::{OF_ATTEMPT, Sample, Traffic, await_losers};
+use crate::traffic::{ATTEMPT_TRAFFIC, Traffic, TrafficSample, await_losers};
 
 /// The most logins for one attempt. Each change of a user or a role can outdate a token.
 const LOGINS_MAX: usize = 16;
 
 /// The shortest wait for a running attempt before the next attempt begins in parallel.
-const INTERVAL_MIN: Duration = Duration::from_millis(20);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// A type-erased response, so that the retry code is not compiled for each response type.
 pub(crate) type AnyResponse = Box<dyn Any + Send>;
@@ -32,7 +32,7 @@ pub(crate) type AnyCall<'a> =
     dyn Fn(Clients) -> BoxFuture<'a, Result<AnyResponse, etcd_client::Error>> + Sync + 'a;
 
 /// The retry policy of a call.
-pub(crate) enum Kind {
+pub(crate) enum RetryPolicy {
     /// May be sent to several endpoints, but is not hedged while a response is arriving on time.
     Read,
     /// May be sent to several endpoints. The call uses a lease or watch connection, so traffic on
@@ -48,7 +48,7 @@ pub(crate) enum Kind {
 pub(crate) struct Attempts<'a> {
     pub(crate) routes: &'a [Arc<Route>],
     pub(crate) login: Option<&'a Arc<Login>>,
-    pub(crate) kind: &'a Kind,
+    pub(crate) kind: &'a RetryPolicy,
     pub(crate) deadline: Instant,
     pub(crate) request_timeout: Duration,
     /// The name of the call in errors.
@@ -56,7 +56,7 @@ pub(crate) struct Attempts<'a> {
 }
 
 /// A handle to measure the traffic of one read attempt, and to cancel the attempt.
-struct Handle {
+struct AttemptHandle {
     abort: AbortHandle,
     traffic: Arc<Traffic>,
 }
@@ -68,19 +68,19 @@ impl Attempts<'_> {
         first: usize,
         call: &AnyCall<'_>,
     ) -> (Result<AnyResponse>, usize) {
-        let (total, interval) = (self.routes.len(), self.interval());
+        let (total, interval) = (self.routes.len(), self.hedge_delay());
         let (mut attempts, mut running) = (FuturesUnordered::new(), vec![0; total]);
         let (mut started, mut next, mut wants_another) = (0, first, true);
         let (mut samples, mut failure) = (self.samples(), None::<Error>);
         let mut handles = Vec::new();
         let (running_max, usual) = match self.kind {
-            Kind::KeepAlive => (2, Duration::ZERO),
+            RetryPolicy::KeepAlive => (2, Duration::ZERO),
             _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
         };
         // Wait for the usual latency, so that a slow cluster does not get every call several times.
         let mut due = Instant::now() + interval.max(usual);
         loop {
-            let is_sent = matches!(self.kind, Kind::Write(write) if write.is_sent());
+            let is_sent = matches!(self.kind, RetryPolicy::Write(write) if write.is_sent());
             let may_begin = started == 0 || (!is_sent && Instant::now() < self.deadline);
             let free =
                 (next..next + total).map(|at| at % total).find(|at| running[*at] < running_max);
@@ -100,12 +100,13 @@ impl Attempts<'_> {
                     (samples, due) = (self.samples(), Instant::now() + interval);
                     false
                 }
-                Ok(Some((at, Some(Err(error))))) if is_of_one_endpoint(&error) => {
+                Ok(Some((at, Some(Err(error))))) if is_endpoint_specific(&error) => {
                     if error.maybe_applied() {
                         return (Err(error), (at + 1) % total);
                     }
                     running[at] -= 1;
-                    failure = failure.filter(|it| rank(it) > rank(&error)).or(Some(error));
+                    failure =
+                        failure.filter(|it| error_rank(it) > error_rank(&error)).or(Some(error));
                     // The first endpoint is tried twice: its connection may only have been stale.
                     started <= total
                 }
@@ -113,7 +114,7 @@ impl Attempts<'_> {
                 Ok(Some((at, Some(Err(error)))))
                     if at != first
                         && running[first] > 0
-                        && !matches!(self.kind, Kind::Write(_)) =>
+                        && !matches!(self.kind, RetryPolicy::Write(_)) =>
                 {
                     failure = Some(error);
                     false
@@ -122,28 +123,28 @@ impl Attempts<'_> {
                 Ok(None) => return (Err(failure.expect("an attempt ran")), (first + 1) % total),
                 Err(_late) => {
                     due = Instant::now() + interval;
-                    !self.is_delivered(&running, &mut samples, interval)
+                    !self.is_response_on_time(&running, &mut samples, interval)
                 }
             };
         }
     }
 
     /// Returns whether the response to a read is arriving fast enough, and renews the samples.
-    fn is_delivered(
+    fn is_response_on_time(
         &self,
         running: &[usize],
-        samples: &mut Vec<Sample>,
+        samples: &mut Vec<TrafficSample>,
         interval: Duration,
     ) -> bool {
         let before = std::mem::replace(samples, self.samples());
         let left = self.deadline.saturating_duration_since(Instant::now());
         let delivers = |at: usize| samples[at].is_on_time(before[at], interval, left);
-        matches!(self.kind, Kind::Read)
+        matches!(self.kind, RetryPolicy::Read)
             && (0..running.len()).any(|at| running[at] > 0 && delivers(at))
     }
 
     /// Waits until the responses to a read compete for bandwidth, and cancels all but the fastest.
-    async fn cancel_losers(&self, handles: &[Handle]) {
+    async fn cancel_losers(&self, handles: &[AttemptHandle]) {
         let traffic = Vec::from_iter(handles.iter().map(|handle| &*handle.traffic));
         for loser in await_losers(&traffic, self.deadline).await {
             handles[loser].abort.abort();
@@ -155,26 +156,28 @@ impl Attempts<'_> {
         &'a self,
         route: &'a Arc<Route>,
         call: &'a AnyCall<'_>,
-        handles: &mut Vec<Handle>,
+        handles: &mut Vec<AttemptHandle>,
     ) -> BoxFuture<'a, Option<Result<AnyResponse>>> {
         let ((attempt, abort), traffic) = (abortable(self.attempt(route, call)), Arc::default());
-        if matches!(self.kind, Kind::Read) {
-            handles.push(Handle { abort, traffic: Arc::clone(&traffic) });
+        if matches!(self.kind, RetryPolicy::Read) {
+            handles.push(AttemptHandle { abort, traffic: Arc::clone(&traffic) });
         }
-        OF_ATTEMPT.scope(traffic, attempt).map(Result::ok).boxed()
+        ATTEMPT_TRAFFIC.scope(traffic, attempt).map(Result::ok).boxed()
     }
 
     /// Returns how long the running attempts may take before the next attempt begins.
-    fn interval(&self) -> Duration {
+    fn hedge_delay(&self) -> Duration {
         let total = u32::try_from(self.routes.len()).expect("the endpoints fit in memory");
         let interval = match self.kind {
-            Kind::KeepAlive => self.deadline.saturating_duration_since(Instant::now()) / 3 / total,
+            RetryPolicy::KeepAlive => {
+                self.deadline.saturating_duration_since(Instant::now()) / 3 / total
+            }
             _ => self.request_timeout / (total + 1),
         };
-        interval.min(self.request_timeout).max(INTERVAL_MIN)
+        interval.min(self.request_timeout).max(HEDGE_DELAY_MIN)
     }
 
-    fn samples(&self) -> Vec<Sample> {
+    fn samples(&self) -> Vec<TrafficSample> {
         self.routes.iter().map(|route| route.traffic.sample()).collect()
     }
 
@@ -183,13 +186,15 @@ impl Attempts<'_> {
         let Some(login) = self.login else { return self.send(route, call).await };
         let mut logins = 0;
         loop {
-            let token = timeout_at(self.deadline, login.ensure(&route.name, &route.auth)).await;
-            let token = token.unwrap_or_else(|_| Err(Error::timed_out(&self.at(route), false)))?;
+            let token =
+                timeout_at(self.deadline, login.ensure_token(&route.name, &route.auth)).await;
+            let token =
+                token.unwrap_or_else(|_| Err(Error::timed_out(&self.describe_at(route), false)))?;
             let result = self.send(route, call).await;
             match &result {
-                Err(error) if is_stale_identity(error) && logins < LOGINS_MAX => {
+                Err(error) if is_stale_token(error) && logins < LOGINS_MAX => {
                     logins += 1;
-                    login.reject(token);
+                    login.invalidate_token(token);
                     continue;
                 }
                 // After a restore, etcd waits for the raft index in an old cluster's token.
@@ -205,20 +210,20 @@ impl Attempts<'_> {
     async fn send(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
         let sending = timeout_at(self.deadline, call(route.clients()));
         let (result, has_written) = match self.kind {
-            Kind::Write(write) => write.attempt(sending).await,
+            RetryPolicy::Write(write) => write.attempt(sending).await,
             _ => (sending.await, false),
         };
         let error = match result {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => Error::from_client(&error, &self.at(route), has_written),
-            Err(_) => Error::timed_out(&self.at(route), has_written),
+            Ok(Err(error)) => Error::from_client(&error, &self.describe_at(route), has_written),
+            Err(_) => Error::timed_out(&self.describe_at(route), has_written),
         };
-        if let Kind::Write(write) = self.kind
+        if let RetryPolicy::Write(write) = self.kind
             && has_written
             && !error.maybe_applied()
         {
             // After a final refusal, no attempt that is still connecting may send the write.
-            if !(is_of_one_endpoint(&error) || self.login.is_some() && is_stale_identity(&error)) {
+            if !(is_endpoint_specific(&error) || self.login.is_some() && is_stale_token(&error)) {
                 write.finish();
             }
             write.allow_again();
@@ -226,20 +231,20 @@ impl Attempts<'_> {
         Err(error)
     }
 
-    fn at(&self, route: &Route) -> String {
+    fn describe_at(&self, route: &Route) -> String {
         format!("{} at {}", self.doing, route.name)
     }
 }
 
 /// Returns whether another endpoint may serve a call that has failed with this error.
-fn is_of_one_endpoint(error: &Error) -> bool {
+fn is_endpoint_specific(error: &Error) -> bool {
     matches!(error, Error::Unavailable { .. } | Error::Operator { why: Fault::Removed, .. })
 }
 
 /// Ranks an attempt's error by how informative it is. The call returns the highest-ranked error.
-fn rank(error: &Error) -> u8 {
+fn error_rank(error: &Error) -> u8 {
     match error {
-        _ if !is_of_one_endpoint(error) => 3,
+        _ if !is_endpoint_specific(error) => 3,
         _ if error.is_certificate_refused() => 2,
         Error::Unavailable { why: Obstacle::Unreachable, .. } | Error::Operator { .. } => 0,
         _ => 1,

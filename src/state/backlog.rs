@@ -16,7 +16,7 @@ use kat_proto::ids::Revision;
 
 /// The memory for the unread events of one client, in bytes. A watch may hold a quarter of what is
 /// free, so that a few unread watches leave room for the others. A watch without room pauses.
-const SHARED_BYTES: usize = 32 << 20;
+const CLIENT_BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// The limit on a client's unread bytes, up to which a waiting reader gets a whole response even if
 /// its backlog is full. Above the limit the reader gets one revision, because it may never read the
@@ -24,10 +24,10 @@ const SHARED_BYTES: usize = 32 << 20;
 const OVERDRAFT_BYTES: usize = 64 << 20;
 
 /// The memory that a watch may always use, in bytes.
-const OWN_BYTES: usize = 8 << 10;
+const WATCH_RESERVED_BYTES: usize = 8 << 10;
 
 /// The estimated memory of an event without its keys and values, in bytes.
-const EVENT_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
+const EVENT_OVERHEAD_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
 
 /// How long a woken reader has to poll again, which proves that its future was not dropped.
 const READER_TIMEOUT: Duration = Duration::from_millis(20);
@@ -61,7 +61,7 @@ impl Backlog {
     /// Adds the events of whole revisions. Returns the first revision that did not fit, if any.
     pub(crate) async fn extend(&self, mut events: Vec<WatchEvent>) -> Option<Revision> {
         let (first, mut left_out) = (events.first()?.kv.version, None);
-        if !self.has_room(events.iter().map(weigh).sum()) {
+        if !self.has_room(events.iter().map(event_bytes).sum()) {
             if !self.has_waiting_reader().await {
                 return Some(first);
             }
@@ -70,7 +70,7 @@ impl Backlog {
                 events.retain(|it| it.kv.version == first);
             }
         }
-        let bytes: usize = events.iter().map(weigh).sum();
+        let bytes: usize = events.iter().map(event_bytes).sum();
         let mut state = self.state.lock();
         state.is_awaited = false;
         self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -90,8 +90,9 @@ impl Backlog {
     }
 
     fn has_room(&self, bytes: usize) -> bool {
-        let free = SHARED_BYTES.saturating_sub(self.client_bytes.load(Ordering::Relaxed));
-        self.state.lock().bytes + bytes <= OWN_BYTES.max(free / 4)
+        let free =
+            CLIENT_BACKLOG_BYTES_MAX.saturating_sub(self.client_bytes.load(Ordering::Relaxed));
+        self.state.lock().bytes + bytes <= WATCH_RESERVED_BYTES.max(free / 4)
     }
 
     /// Ends the queue with `error` as its last item, unless the queue has already ended.
@@ -114,7 +115,7 @@ impl Backlog {
     pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
         let mut state = self.state.lock();
         if let Some(event) = state.events.pop_front() {
-            let (bytes, left) = (weigh(&event), state.events.len());
+            let (bytes, left) = (event_bytes(&event), state.events.len());
             state.bytes -= bytes;
             self.client_bytes.fetch_sub(bytes, Ordering::Relaxed);
             if 4 * left + 16 < state.events.capacity() {
@@ -137,9 +138,9 @@ impl Drop for Backlog {
     }
 }
 
-fn weigh(event: &WatchEvent) -> usize {
+fn event_bytes(event: &WatchEvent) -> usize {
     let bytes = |kv: &KV| kv.key.len() + kv.value.len();
-    EVENT_BYTES + bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, bytes)
+    EVENT_OVERHEAD_BYTES + bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, bytes)
 }
 
 #[cfg(test)]

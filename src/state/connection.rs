@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::attempts::{AnyCall, AnyResponse, Attempts, Kind};
+use crate::attempts::{AnyCall, AnyResponse, Attempts, RetryPolicy};
 use crate::backlog::Backlog;
 use crate::error::{Error, Obstacle, Result};
 use crate::login::{Credentials, Login};
@@ -118,22 +118,22 @@ impl Connection {
 
     /// Sends a read, or another KV request that is safe to repeat. `doing` names it in errors.
     pub(crate) async fn read<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.call(Kind::Read, self.0.request_timeout, &self.0.closed, doing, call).await
+        self.call(RetryPolicy::Read, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
     /// Sends a request about a lease or a watch, which may reach several endpoints.
-    pub(crate) async fn repeat<T: Any + Send>(
+    pub(crate) async fn call_repeatable<T: Any + Send>(
         &self,
         timeout: Duration,
         doing: &str,
         call: impl Call<T>,
     ) -> Result<T> {
-        self.call(Kind::Repeatable, timeout, &self.0.closed, doing, call).await
+        self.call(RetryPolicy::Repeatable, timeout, &self.0.closed, doing, call).await
     }
 
     /// Sends a write, which is applied at most once. `doing` names it in errors.
     pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        let kind = Kind::Write(SendOnce::default());
+        let kind = RetryPolicy::Write(SendOnce::default());
         self.call(kind, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
@@ -143,7 +143,8 @@ impl Connection {
         doing: &str,
         call: impl Call<T>,
     ) -> Result<T> {
-        self.call(Kind::Write(SendOnce::default()), TIMEOUT_MAX, &self.0.closed, doing, call).await
+        self.call(RetryPolicy::Write(SendOnce::default()), TIMEOUT_MAX, &self.0.closed, doing, call)
+            .await
     }
 
     /// Sends a keep-alive. Its timeout is `left`, the remaining lifetime of the lease.
@@ -152,17 +153,17 @@ impl Connection {
         left: Duration,
         call: impl Call<T>,
     ) -> Result<T> {
-        self.call(Kind::KeepAlive, left, &self.0.closed, "keep a lease alive", call).await
+        self.call(RetryPolicy::KeepAlive, left, &self.0.closed, "keep a lease alive", call).await
     }
 
     /// Sends a request that is safe to repeat. Works even after the connection was closed.
-    pub(crate) async fn repeat_after_close<T: Any + Send>(
+    pub(crate) async fn call_even_if_closed<T: Any + Send>(
         &self,
         doing: &str,
         call: impl Call<T>,
     ) -> Result<T> {
         let never_closed = CancellationToken::new();
-        self.call(Kind::Repeatable, self.0.request_timeout, &never_closed, doing, call).await
+        self.call(RetryPolicy::Repeatable, self.0.request_timeout, &never_closed, doing, call).await
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
@@ -187,7 +188,7 @@ impl Connection {
 
     /// Cancels all calls, and ends the client's watches and sessions.
     pub(crate) fn close(&self) {
-        self.ended().cancel();
+        self.shutdown_token().cancel();
         self.0.closed.cancel();
     }
 
@@ -196,11 +197,11 @@ impl Connection {
     }
 
     /// Returns the token whose cancellation ends the client's watches and sessions.
-    pub(crate) fn ended(&self) -> &CancellationToken {
+    pub(crate) fn shutdown_token(&self) -> &CancellationToken {
         &self.0.scope.ended
     }
 
-    pub(crate) fn number_leases(&self, first: LeaseId) {
+    pub(crate) fn set_next_lease_id(&self, first: LeaseId) {
         *self.0.next_lease.lock() = Some(first);
     }
 
@@ -211,17 +212,17 @@ impl Connection {
     }
 
     /// Fails over from `endpoint` to the next endpoint, unless another call has already done so.
-    pub(crate) fn turn_from(&self, endpoint: usize) {
-        self.turn(endpoint, (endpoint + 1) % self.0.endpoints.len());
+    pub(crate) fn fail_over_from(&self, endpoint: usize) {
+        self.switch_endpoint(endpoint, (endpoint + 1) % self.0.endpoints.len());
     }
 
-    fn turn(&self, from: usize, to: usize) {
+    fn switch_endpoint(&self, from: usize, to: usize) {
         self.0.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed).ok();
     }
 
     async fn call<T: Any + Send>(
         &self,
-        kind: Kind,
+        kind: RetryPolicy,
         timeout: Duration,
         closed: &CancellationToken,
         doing: &str,
@@ -234,14 +235,14 @@ impl Connection {
 
     async fn call_any(
         &self,
-        kind: Kind,
+        kind: RetryPolicy,
         timeout: Duration,
         closed: &CancellationToken,
         doing: &str,
         call: &AnyCall<'_>,
     ) -> Result<AnyResponse> {
         // Probe before the deadline is set, so that the write keeps its whole timeout.
-        if matches!(kind, Kind::Write(_)) {
+        if matches!(kind, RetryPolicy::Write(_)) {
             self.probe_endpoints().await;
         }
         let attempts = Attempts {
@@ -255,11 +256,11 @@ impl Connection {
         let first = self.0.current.load(Ordering::Relaxed);
         let ended = closed.run_until_cancelled(attempts.run(first, call)).await;
         let (result, next) = ended.unwrap_or((Err(Error::Closed), first));
-        self.turn(first, next);
+        self.switch_endpoint(first, next);
         self.log_reachability(result.as_ref().err());
         match (result, kind) {
             // The client was closed, or another attempt has failed, while the write was under way.
-            (Err(error), Kind::Write(write)) if write.finish() && !error.maybe_applied() => {
+            (Err(error), RetryPolicy::Write(write)) if write.finish() && !error.maybe_applied() => {
                 let (why, detail) = (Obstacle::Unreachable, format!("{doing}: {error}"));
                 Err(Error::Unavailable { why, maybe_applied: true, detail })
             }
@@ -278,7 +279,7 @@ impl Connection {
         let attempts = Attempts {
             routes: &self.0.endpoints,
             login: None,
-            kind: &Kind::Repeatable,
+            kind: &RetryPolicy::Repeatable,
             deadline: Instant::now() + timeout,
             request_timeout: timeout,
             doing: "probe",
@@ -289,7 +290,7 @@ impl Connection {
         };
         let first = self.0.current.load(Ordering::Relaxed);
         if let (Ok(_), answering) = attempts.run(first, &probe).await {
-            self.turn(first, answering);
+            self.switch_endpoint(first, answering);
         }
     }
 
@@ -332,7 +333,7 @@ fn jittered(full: Duration) -> Duration {
 }
 
 /// Repeats a call for as long as the store is not available.
-pub(crate) async fn until_available<T, F, Fut>(call: F) -> Result<T>
+pub(crate) async fn retry_until_available<T, F, Fut>(call: F) -> Result<T>
 where
     F: Fn() -> Fut,
     Fut: Future<Output = Result<T>>,

@@ -59,7 +59,7 @@ pub(crate) fn keep_alive(
 }
 
 /// Returns the status to report for a stream that has ended without an error.
-pub(crate) fn ended() -> Status {
+pub(crate) fn stream_ended_status() -> Status {
     Status::unavailable("the stream ended")
 }
 

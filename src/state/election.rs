@@ -10,20 +10,20 @@ use etcd_client::{Compare as Check, CompareOp, PutOptions, Txn, TxnOp};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{Backoff, Connection, until_available};
+use crate::connection::{Backoff, Connection, retry_until_available};
 use crate::error::{Error, Result, is_lease_gone};
 use crate::leadership::{Elected, Leadership};
 use crate::lease::{Lease, LostReason, is_alive};
-use crate::multiplexer::Group;
+use crate::multiplexer::WatchGroup;
 use crate::observer::{self, LeaderStream};
-use crate::queue::{Leader, Queue};
+use crate::queue::{CandidateQueue, Leader};
 use crate::route::Clients;
-use crate::source::{Source, Target};
+use crate::source::{RawWatch, WatchTarget};
 use crate::types::LEADER_ELECTION;
 use kat_proto::ids::{LeaseId, Revision};
 
 /// The longest delay in reporting a lost election key, while the reason is looked up.
-const REASON_WITHIN: Duration = Duration::from_millis(500);
+const LOSS_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A named election, compatible with `etcdctl elect NAME`. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -45,12 +45,16 @@ impl Election {
     /// Waits without a timeout until this candidate leads. Each call is a separate candidate.
     /// Dropping the future withdraws the candidate, and dropping the result resigns.
     pub async fn campaign(&self, leader_id: &str, ttl_seconds: i64) -> Result<Elected> {
-        self.win(leader_id, ttl_seconds, self.connection.clone()?.ended()).await.map(Elected)
+        self.win(leader_id, ttl_seconds, self.connection.clone()?.shutdown_token())
+            .await
+            .map(Elected)
     }
 
     /// Returns the current leader, if there is one.
     pub async fn leader(&self) -> Result<Option<Leader>> {
-        Ok(Queue::read(&self.connection.clone()?, &self.prefix, Revision(0)).await?.leader())
+        Ok(CandidateQueue::read(&self.connection.clone()?, &self.prefix, Revision(0))
+            .await?
+            .leader())
     }
 
     /// Returns a stream that yields the current leader, and then every change of leader.
@@ -68,14 +72,14 @@ impl Election {
     ) -> Result<Leadership> {
         let connection = self.connection.clone()?;
         loop {
-            let grant = until_available(|| Lease::grant(&connection, ttl_seconds, withdrawn));
+            let grant = retry_until_available(|| Lease::grant(&connection, ttl_seconds, withdrawn));
             let lease = withdrawn.run_until_cancelled(grant).await.ok_or(Error::Closed)??;
-            let (lost, place) = (lease.tenure.lost.clone(), self.place(lease.id)?);
+            let (lost, place) = (lease.tenure.lost.clone(), self.candidate(lease.id)?);
             let won = lost.run_until_cancelled(Box::pin(place.await_first(leader_id))).await;
             if let Some(won) = won.filter(|_| !lost.is_cancelled())
                 && let Some((leader, read_at)) = won?
             {
-                return Ok(place.hold(leader, read_at, lease));
+                return Ok(place.into_leadership(leader, read_at, lease));
             }
             tracing::debug!(lease = %lease.id, "the candidacy has ended");
             // The process of a withdrawn candidate may end now, and must not leave its key.
@@ -91,37 +95,39 @@ impl Election {
         if self.leader().await?.is_some() {
             return Ok(None);
         }
-        let lease = Lease::grant(&connection, ttl_seconds, connection.ended()).await?;
-        let place = self.place(lease.id)?;
+        let lease = Lease::grant(&connection, ttl_seconds, connection.shutdown_token()).await?;
+        let place = self.candidate(lease.id)?;
         place.enter("").await?;
-        let queue = Queue::read(&connection, &self.prefix, Revision(0)).await?;
+        let queue = CandidateQueue::read(&connection, &self.prefix, Revision(0)).await?;
         match queue.leader() {
             _ if lease.tenure.lost.is_cancelled() => Err(Error::timed_out("take a lock", false)),
-            Some(it) if it.key == place.key => Ok(Some(place.hold(it, queue.revision, lease))),
+            Some(it) if it.key == place.key => {
+                Ok(Some(place.into_leadership(it, queue.revision, lease)))
+            }
             _ => lease.release().await.map(|()| None),
         }
     }
 
-    fn place(&self, lease_id: LeaseId) -> Result<Place> {
+    fn candidate(&self, lease_id: LeaseId) -> Result<Candidate> {
         let (connection, prefix) = (self.connection.clone()?, self.prefix.clone());
-        Ok(Place { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id })
+        Ok(Candidate { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id })
     }
 }
 
 /// One candidate's key and lease in the election queue.
-struct Place {
+struct Candidate {
     connection: Connection,
     prefix: String,
     key: String,
     lease_id: LeaseId,
 }
 
-impl Place {
+impl Candidate {
     /// Begins the leadership of a key that was first in the queue at revision `read_at`.
-    fn hold(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
+    fn into_leadership(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
         let Leader { id: leader_id, key, create_revision } = leader;
         let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
-        let guard = async move { tenure.end(self.guard(read_at).await) };
+        let guard = async move { tenure.end(self.await_loss(read_at).await) };
         tokio::spawn(lost.clone().run_until_cancelled_owned(guard));
         Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }
     }
@@ -129,12 +135,12 @@ impl Place {
     /// Joins the queue, and waits until this candidate is first. Returns the candidate and a
     /// revision at which it was first, or `None` if its key is gone.
     async fn await_first(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
-        until_available(|| self.enter(value)).await?;
+        retry_until_available(|| self.enter(value)).await?;
         loop {
             let queue = self.read().await?;
             // Remove stray keys only in the nodes' election: other prefixes may hold user data.
             if self.prefix.strip_suffix('/') == Some(LEADER_ELECTION) {
-                until_available(|| queue.remove_strays(&self.connection)).await?;
+                retry_until_available(|| queue.remove_strays(&self.connection)).await?;
             }
             let Some(own) = queue.get(&self.key) else { return Ok(None) };
             let Some(rival) = queue.before(own) else {
@@ -159,16 +165,18 @@ impl Place {
         self.connection.read(&format!("enter the queue {:?}", self.prefix), call).await
     }
 
-    async fn read(&self) -> Result<Queue> {
-        until_available(|| Queue::read(&self.connection, &self.prefix, Revision(0))).await
+    async fn read(&self) -> Result<CandidateQueue> {
+        retry_until_available(|| CandidateQueue::read(&self.connection, &self.prefix, Revision(0)))
+            .await
     }
 
     /// Waits until `key` may have changed after revision `after`. Returns true if the key has left
     /// the queue.
     async fn await_change(&self, key: &str, after: Revision) -> Result<bool> {
-        let target = Target::key(key).in_group(Group::Elections);
+        let target = WatchTarget::key(key).in_group(WatchGroup::Elections);
         let changed = async {
-            let mut source = Source::open(&self.connection, &target, Revision(after.0 + 1)).await?;
+            let mut source =
+                RawWatch::open(&self.connection, &target, Revision(after.0 + 1)).await?;
             loop {
                 if let Some(event) = source.next().await?.events.first() {
                     return Ok(event.kv.as_ref().is_some_and(|kv| kv.lease == 0));
@@ -183,7 +191,7 @@ impl Place {
     }
 
     /// Waits until the candidate's key is no longer first in the queue, and returns the reason.
-    async fn guard(&self, mut read_at: Revision) -> LostReason {
+    async fn await_loss(&self, mut read_at: Revision) -> LostReason {
         let mut backoff = Backoff::new();
         loop {
             match self.await_change(&self.key, read_at).await {
@@ -202,7 +210,7 @@ impl Place {
             }
             read_at = queue.revision;
         }
-        match timeout(REASON_WITHIN, is_alive(&self.connection, self.lease_id)).await {
+        match timeout(LOSS_REASON_TIMEOUT, is_alive(&self.connection, self.lease_id)).await {
             Ok(Ok(false)) => LostReason::LeaseExpired,
             _ => LostReason::KeyDeleted,
         }

@@ -117,7 +117,7 @@ pub enum Fault {
 
 /// The class of a gRPC error, regardless of whether the request was a read or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meaning {
+enum ErrorClass {
     Misuse,
     Compacted,
     /// The store is unavailable. The flag is true if the request may have reached the raft log.
@@ -134,7 +134,7 @@ impl Error {
     }
 
     /// Returns the error for a stored key that is not UTF-8.
-    pub(crate) fn not_text(key: &[u8]) -> Error {
+    pub(crate) fn key_not_utf8(key: &[u8]) -> Error {
         let key = String::from_utf8_lossy(key);
         Error::misuse(format!("the store holds a key that is not UTF-8: {key:?}"))
     }
@@ -184,31 +184,31 @@ impl Error {
     pub(crate) fn from_client(error: &etcd_client::Error, doing: &str, is_write: bool) -> Error {
         match error {
             etcd_client::Error::GRpcStatus(status) => {
-                let said = said(status);
-                meaning(status).into_error(format!("{doing}: {said}"), is_write)
+                let said = full_message(status);
+                classify(status).into_error(format!("{doing}: {said}"), is_write)
             }
             etcd_client::Error::InvalidArgs(_)
             | etcd_client::Error::InvalidUri(_)
             | etcd_client::Error::InvalidMetadataValue(_) => {
                 Error::misuse(format!("{doing}: {error}"))
             }
-            broken => Meaning::Unavailable(Obstacle::Unreachable, true)
+            broken => ErrorClass::Unavailable(Obstacle::Unreachable, true)
                 .into_error(format!("{doing}: {broken}"), is_write),
         }
     }
 }
 
-impl Meaning {
+impl ErrorClass {
     fn into_error(self, detail: String, is_write: bool) -> Error {
         match self {
-            Meaning::Misuse => Error::Misuse { what: detail },
-            Meaning::Compacted => Error::Compacted { compact_revision: Revision(0) },
-            Meaning::Unavailable(why, may_apply) => {
+            ErrorClass::Misuse => Error::Misuse { what: detail },
+            ErrorClass::Compacted => Error::Compacted { compact_revision: Revision(0) },
+            ErrorClass::Unavailable(why, may_apply) => {
                 Error::Unavailable { why, maybe_applied: is_write && may_apply, detail }
             }
-            Meaning::Denied(why) => Error::Denied { why, detail },
-            Meaning::Operator(why) => Error::Operator { why, detail },
-            Meaning::QuotaExceeded => {
+            ErrorClass::Denied(why) => Error::Denied { why, detail },
+            ErrorClass::Operator(why) => Error::Operator { why, detail },
+            ErrorClass::QuotaExceeded => {
                 let detail = if is_write { detail + MAYBE_APPLIED } else { detail };
                 Error::Operator { why: Fault::NoSpace, detail }
             }
@@ -217,7 +217,7 @@ impl Meaning {
 }
 
 /// Returns the message of a gRPC status, followed by those of its causes that add information.
-fn said(status: &Status) -> String {
+fn full_message(status: &Status) -> String {
     let mut said = status.message().to_owned();
     for cause in causes(status).skip(1) {
         let words = cause.to_string();
@@ -228,11 +228,11 @@ fn said(status: &Status) -> String {
     said
 }
 
-fn meaning(status: &Status) -> Meaning {
+fn classify(status: &Status) -> ErrorClass {
     if never_sent(status) {
-        return Meaning::Unavailable(Obstacle::Unreachable, false);
+        return ErrorClass::Unavailable(Obstacle::Unreachable, false);
     }
-    by_text(status.message()).unwrap_or_else(|| by_code(status.code()))
+    classify_message(status.message()).unwrap_or_else(|| classify_code(status.code()))
 }
 
 /// Returns whether connecting failed, so that the request was never sent.
@@ -241,7 +241,7 @@ fn never_sent(status: &Status) -> bool {
 }
 
 /// Returns whether the auth token is missing or outdated, so that a new login may help.
-pub(crate) fn is_stale_identity(error: &Error) -> bool {
+pub(crate) fn is_stale_token(error: &Error) -> bool {
     const STALE: [&str; 3] =
         ["invalid auth token", "revision of auth store is old", "user name is empty"];
     matches!(error, Error::Denied { why: Denial::Identity, detail }
@@ -259,61 +259,63 @@ pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status) if status.message() == LEASE_GONE)
 }
 
-fn by_text(text: &str) -> Option<Meaning> {
+fn classify_message(text: &str) -> Option<ErrorClass> {
     use Obstacle::{NoQuorum, Overloaded, TimedOut, Unreachable};
     let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
     Some(match text {
-        "mvcc: required revision has been compacted" => Meaning::Compacted,
-        "permission denied" => Meaning::Denied(Denial::Permission),
+        "mvcc: required revision has been compacted" => ErrorClass::Compacted,
+        "permission denied" => ErrorClass::Denied(Denial::Permission),
         "invalid auth token"
         | "revision of auth store is old"
         | "user name is empty"
-        | "authentication failed, invalid user ID or password" => Meaning::Denied(Denial::Identity),
-        "mvcc: database space exceeded" | "no space" => Meaning::QuotaExceeded,
-        "corrupt cluster" => Meaning::Operator(Fault::Corrupt),
-        "cluster ID mismatch" => Meaning::Operator(Fault::ClusterMismatch),
-        "the member has been permanently removed from the cluster" => {
-            Meaning::Operator(Fault::Removed)
+        | "authentication failed, invalid user ID or password" => {
+            ErrorClass::Denied(Denial::Identity)
         }
-        "too many requests" => Meaning::Unavailable(Overloaded, false),
-        "no leader" => Meaning::Unavailable(NoQuorum, false),
+        "mvcc: database space exceeded" | "no space" => ErrorClass::QuotaExceeded,
+        "corrupt cluster" => ErrorClass::Operator(Fault::Corrupt),
+        "cluster ID mismatch" => ErrorClass::Operator(Fault::ClusterMismatch),
+        "the member has been permanently removed from the cluster" => {
+            ErrorClass::Operator(Fault::Removed)
+        }
+        "too many requests" => ErrorClass::Unavailable(Overloaded, false),
+        "no leader" => ErrorClass::Unavailable(NoQuorum, false),
         "leader changed"
         | "unhealthy cluster"
         | "request timed out, possibly due to previous leader failure"
         | "request timed out, possibly due to connection lost" => {
-            Meaning::Unavailable(NoQuorum, true)
+            ErrorClass::Unavailable(NoQuorum, true)
         }
         "request timed out"
         | "request timed out, waiting for the applied index took too long"
-        | "context deadline exceeded" => Meaning::Unavailable(TimedOut, true),
-        "server stopped" => Meaning::Unavailable(Unreachable, true),
-        "rpc not supported for learner" => Meaning::Unavailable(Unreachable, false),
+        | "context deadline exceeded" => ErrorClass::Unavailable(TimedOut, true),
+        "server stopped" => ErrorClass::Unavailable(Unreachable, true),
+        "rpc not supported for learner" => ErrorClass::Unavailable(Unreachable, false),
         _ if text.starts_with("the member serves no clients yet") => {
-            Meaning::Unavailable(Unreachable, false)
+            ErrorClass::Unavailable(Unreachable, false)
         }
-        "request is too large" | "mvcc: watcher range is empty" => Meaning::Misuse,
-        _ if text.starts_with("grpc: received message larger than max") => Meaning::Misuse,
-        _ if text.starts_with("kat: prefix quota exceeded") => Meaning::Operator(Fault::NoSpace),
-        _ if text.contains("for the member's memory limit") => Meaning::Misuse,
+        "request is too large" | "mvcc: watcher range is empty" => ErrorClass::Misuse,
+        _ if text.starts_with("grpc: received message larger than max") => ErrorClass::Misuse,
+        _ if text.starts_with("kat: prefix quota exceeded") => ErrorClass::Operator(Fault::NoSpace),
+        _ if text.contains("for the member's memory limit") => ErrorClass::Misuse,
         _ => return None,
     })
 }
 
-fn by_code(code: Code) -> Meaning {
+fn classify_code(code: Code) -> ErrorClass {
     match code {
         Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
         | Code::FailedPrecondition
         | Code::OutOfRange
-        | Code::Unimplemented => Meaning::Misuse,
-        Code::PermissionDenied => Meaning::Denied(Denial::Permission),
-        Code::Unauthenticated => Meaning::Denied(Denial::Identity),
-        Code::DataLoss => Meaning::Operator(Fault::Corrupt),
-        Code::ResourceExhausted => Meaning::Unavailable(Obstacle::Overloaded, true),
-        Code::DeadlineExceeded => Meaning::Unavailable(Obstacle::TimedOut, true),
+        | Code::Unimplemented => ErrorClass::Misuse,
+        Code::PermissionDenied => ErrorClass::Denied(Denial::Permission),
+        Code::Unauthenticated => ErrorClass::Denied(Denial::Identity),
+        Code::DataLoss => ErrorClass::Operator(Fault::Corrupt),
+        Code::ResourceExhausted => ErrorClass::Unavailable(Obstacle::Overloaded, true),
+        Code::DeadlineExceeded => ErrorClass::Unavailable(Obstacle::TimedOut, true),
         // A broken connection can produce many different codes.
-        _ => Meaning::Unavailable(Obstacle::Unreachable, true),
+        _ => ErrorClass::Unavailable(Obstacle::Unreachable, true),
     }
 }
 
@@ -342,11 +344,11 @@ mod tests {
         assert_eq!(unavailable(of(busy, true)), (Obstacle::Overloaded, false));
         let no_user = Status::invalid_argument("etcdserver: user name is empty");
         let no_user = of(no_user, true);
-        assert!(is_stale_identity(&no_user), "{no_user:?}");
+        assert!(is_stale_token(&no_user), "{no_user:?}");
         let wrong = "etcdserver: authentication failed, invalid user ID or password";
         let wrong = of(Status::invalid_argument(wrong), true);
         assert!(matches!(wrong, Error::Denied { why: Denial::Identity, .. }));
-        assert!(!is_stale_identity(&wrong), "signing in again cannot help");
+        assert!(!is_stale_token(&wrong), "signing in again cannot help");
         let large = Status::resource_exhausted("grpc: received message larger than max (3 vs. 2)");
         assert!(matches!(of(large, true), Error::Misuse { .. }));
         let empty = Status::invalid_argument("etcdserver: key is not provided");

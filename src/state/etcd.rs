@@ -17,7 +17,7 @@ use crate::connection::{Connection, Options};
 use crate::election::Election;
 use crate::endpoints::{TlsFiles, dialers};
 use crate::error::{Error, Result};
-use crate::keys::{self, end_of, first_key, key_value, revision};
+use crate::keys::{self, first_key, key_value, prefix_range_end, revision};
 use crate::leadership::{Elected, Leadership, Lock};
 use crate::observer::LeaderStream;
 use crate::pages::{self, Pages};
@@ -25,7 +25,7 @@ use crate::raw;
 use crate::route::Clients;
 use crate::scope::Scope;
 use crate::session::Session;
-use crate::source::Target;
+use crate::source::WatchTarget;
 use crate::store::StateStore;
 use crate::types::{Compare, KV, LEADER_ELECTION, Listing, Op, OpResult, TxnResult};
 use crate::view::View;
@@ -84,7 +84,7 @@ impl EtcdStore {
     #[doc(hidden)]
     pub fn within(scope: &Scope, channel: &Channel) -> EtcdStore {
         let endpoint = ("the embedded store".to_owned(), Dialer::from(channel.clone()));
-        EtcdStore::new(vec![endpoint], Options::default(), scope.inner())
+        EtcdStore::new(vec![endpoint], Options::default(), scope.child())
     }
 
     /// Creates a client that fails over between existing gRPC channels, each given with the name of
@@ -97,7 +97,7 @@ impl EtcdStore {
     /// Counts the keys that start with `prefix`.
     pub async fn count(&self, prefix: &str) -> Result<u64> {
         let call = |mut clients: Clients| async move {
-            let options = GetOptions::new().with_range(end_of(prefix)).with_count_only();
+            let options = GetOptions::new().with_range(prefix_range_end(prefix)).with_count_only();
             Ok(clients.kv.get(first_key(prefix), Some(options)).await?.count().unsigned_abs())
         };
         self.connection()?.read(&format!("count {prefix:?}"), call).await
@@ -115,7 +115,7 @@ impl EtcdStore {
             return Err(Error::misuse("the prefix is empty, which would delete every key"));
         }
         let call = |mut clients: Clients| async move {
-            let options = DeleteOptions::new().with_range(end_of(prefix));
+            let options = DeleteOptions::new().with_range(prefix_range_end(prefix));
             Ok(clients.kv.delete(prefix, Some(options)).await?.deleted().unsigned_abs())
         };
         self.connection()?.write(&format!("delete the prefix {prefix:?}"), call).await
@@ -190,7 +190,7 @@ impl EtcdStore {
     /// Numbers later leases consecutively from `first`, changing only the low 16 bits of the ID.
     #[doc(hidden)]
     pub fn number_leases(&self, first: LeaseId) {
-        self.connection().iter().for_each(|connection| connection.number_leases(first));
+        self.connection().iter().for_each(|connection| connection.set_next_lease_id(first));
     }
 
     fn new(endpoints: Vec<(String, Dialer)>, options: Options, scope: Scope) -> EtcdStore {
@@ -207,7 +207,7 @@ impl EtcdStore {
         if candidacy.as_ref().is_some_and(|it| !it.ended.is_cancelled()) {
             return Err(Error::misuse("this store already has a candidacy"));
         }
-        let ended = connection.ended().child_token();
+        let ended = connection.shutdown_token().child_token();
         *candidacy = Some(Candidacy { ended: ended.clone(), leadership: None });
         Ok(ended)
     }
@@ -243,12 +243,12 @@ impl StateStore for EtcdStore {
     async fn watch_key(&self, key: &str, start: Revision) -> Result<WatchStream> {
         check_key(key)?;
         check_start(start)?;
-        watch::open(&self.connection()?, Target::key(key), start).await
+        watch::open(&self.connection()?, WatchTarget::key(key), start).await
     }
 
     async fn watch_prefix(&self, prefix: &str, start: Revision) -> Result<WatchStream> {
         check_start(start)?;
-        watch::open(&self.connection()?, Target::prefix(prefix), start).await
+        watch::open(&self.connection()?, WatchTarget::prefix(prefix), start).await
     }
 
     async fn do_transaction(
@@ -270,7 +270,7 @@ impl StateStore for EtcdStore {
         let won =
             self.election(LEADER_ELECTION).win(leader_id, lease_ttl_seconds, &withdrawn).await;
         let mut candidacy = self.0.candidacy.lock();
-        if withdrawn.is_cancelled() && !connection.ended().is_cancelled() {
+        if withdrawn.is_cancelled() && !connection.shutdown_token().is_cancelled() {
             return Err(Error::misuse("the candidacy was withdrawn"));
         }
         let won = won?;

@@ -33,7 +33,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd's gRPC proxy answers only at its own next renewal, which drifts by up to 500 ms each time.
 /// A short lease cannot wait that long.
 const SHORT_TTL: Duration = Duration::from_secs(5);
-const LATE_AFTER: Duration = Duration::from_millis(100);
+const LATE_RESPONSE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The keep-alive streams of one endpoint.
 pub(crate) struct KeepAliveStreams {
@@ -58,13 +58,13 @@ struct SharedStream {
     /// The request sender; `None` after the client has closed its side of the stream.
     requests: Mutex<Option<mpsc::UnboundedSender<LeaseKeepAliveRequest>>>,
     /// The unanswered keep-alives by lease ID; `None` after the stream has failed.
-    unanswered: Mutex<Option<BTreeMap<i64, Renewal>>>,
+    unanswered: Mutex<Option<BTreeMap<i64, PendingKeepAlive>>>,
     _in_use: DropGuard,
 }
 
 /// An unanswered keep-alive. A stream has at most one per lease, so the response to an earlier
 /// keep-alive is never mistaken for the response to a later one.
-struct Renewal {
+struct PendingKeepAlive {
     sent: Instant,
     recipient: oneshot::Sender<Result<Duration, Status>>,
 }
@@ -89,13 +89,13 @@ impl Renewer {
         at: &KeepAliveStreams,
         token: Option<HeaderValue>,
     ) -> Result<Duration, Status> {
-        let acknowledgement = self.send(at, token).ok_or_else(duplex::ended)?;
-        acknowledgement.await.unwrap_or_else(|_| Err(duplex::ended()))
+        let acknowledgement = self.send(at, token).ok_or_else(duplex::stream_ended_status)?;
+        acknowledgement.await.unwrap_or_else(|_| Err(duplex::stream_ended_status()))
     }
 
     /// Holds an idle stream to an endpoint open, for a fast failover. All leases together open at
     /// most one such stream per quarter of the TTL.
-    pub(crate) fn stand_by(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
+    pub(crate) fn hold_idle_stream(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
         let (mut streams, mut opened) = (at.streams.lock(), at.standby_opened.lock());
         if let Some(stream) = streams[0].upgrade().filter(|it| it.is_open()) {
             self.hold(stream);
@@ -182,7 +182,7 @@ impl SharedStream {
         }
         self.requests.lock().as_ref()?.send(LeaseKeepAliveRequest { id }).ok()?;
         let (recipient, acknowledgement) = oneshot::channel();
-        unanswered.as_mut()?.insert(id, Renewal { sent: Instant::now(), recipient });
+        unanswered.as_mut()?.insert(id, PendingKeepAlive { sent: Instant::now(), recipient });
         Some(acknowledgement)
     }
 }
@@ -193,7 +193,7 @@ async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepA
         let LeaseKeepAliveResponse { id, ttl, .. } = match responses.next().await {
             Some(Ok(response)) => response,
             Some(Err(failure)) => break failure,
-            None => break duplex::ended(),
+            None => break duplex::stream_ended_status(),
         };
         let Some(stream) = stream.upgrade() else { continue };
         let Some(renewal) = stream.unanswered.lock().as_mut().and_then(|all| all.remove(&id))
@@ -201,7 +201,7 @@ async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepA
             continue;
         };
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
-        if ttl <= SHORT_TTL && LATE_AFTER < renewal.sent.elapsed() {
+        if ttl <= SHORT_TTL && LATE_RESPONSE_THRESHOLD < renewal.sent.elapsed() {
             *stream.requests.lock() = None;
         }
         renewal.recipient.send(Ok(ttl)).ok();
@@ -209,7 +209,7 @@ async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepA
     let unanswered =
         stream.upgrade().and_then(|it| it.unanswered.lock().take()).unwrap_or_default();
     let oldest = unanswered.values().map(|it| it.sent).min();
-    for Renewal { sent, recipient } in unanswered.into_values() {
+    for PendingKeepAlive { sent, recipient } in unanswered.into_values() {
         // A denial concerns only the oldest request. The other leases try again at once.
         if failure.code() != Code::PermissionDenied || Some(sent) == oldest {
             recipient.send(Err(failure.clone())).ok();

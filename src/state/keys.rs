@@ -16,7 +16,7 @@ pub(crate) fn revision(header: Option<&etcd_client::ResponseHeader>) -> Revision
 
 /// Converts etcd's key-value pair to a `KV`. Fails if the key is not UTF-8.
 pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
-    let key = kv.key_str().ok().ok_or_else(|| Error::not_text(kv.key()))?.to_owned();
+    let key = kv.key_str().ok().ok_or_else(|| Error::key_not_utf8(kv.key()))?.to_owned();
     Ok(KV { key, value: kv.value().to_vec(), version: Revision(kv.mod_revision()) })
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn first_key(prefix: &str) -> &[u8] {
 }
 
 /// Returns the `range_end` that selects all keys that start with `prefix`.
-pub(crate) fn end_of(prefix: &str) -> Vec<u8> {
+pub(crate) fn prefix_range_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     match end.last_mut() {
         // UTF-8 never contains 0xff, so this cannot overflow.
@@ -97,8 +97,8 @@ mod tests {
 
     #[test]
     fn a_prefix_ends_where_its_last_byte_grows() {
-        assert_eq!(end_of("/kat/"), b"/kat0");
-        assert_eq!(end_of("ä"), [0xc3, 0xa5]);
-        assert_eq!(end_of(""), [0], "which stands for all the rest");
+        assert_eq!(prefix_range_end("/kat/"), b"/kat0");
+        assert_eq!(prefix_range_end("ä"), [0xc3, 0xa5]);
+        assert_eq!(prefix_range_end(""), [0], "which stands for all the rest");
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::connection::{Connection, until_available};
+use crate::connection::{Connection, retry_until_available};
 use crate::error::{Error, Result, is_lease_gone};
 use crate::keep_alive::Renewer;
 use crate::route::Clients;
@@ -23,14 +23,14 @@ use kat_proto::ids::LeaseId;
 
 /// The interval between checks of the boot clock. It bounds how long a suspend goes unnoticed after
 /// the machine wakes up, because the runtime's timers stand still during a suspend.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a failed keep-alive is retried.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+const KEEP_ALIVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The cap on how early the holder gives up an unrenewed lease. The margin is a tenth of the TTL,
 /// and allows for a late timer.
-const MARGIN_MAX: Duration = Duration::from_millis(500);
+const EXPIRY_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// How long a failed revocation is retried: a cluster that recovers resets each lease's TTL.
-const REVOKE_WITHIN: Duration = Duration::from_secs(600);
+const REVOKE_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why a leadership, a lock or a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,15 +74,15 @@ impl fmt::Display for LostReason {
 
 /// Whether a lease is still held, and if not, why. Only the first reason is recorded.
 #[derive(Clone, Debug)]
-pub(crate) struct Tenure {
+pub(crate) struct LeaseLiveness {
     pub(crate) lost: CancellationToken,
     closed: CancellationToken,
     reason: Arc<OnceLock<LostReason>>,
 }
 
-impl Tenure {
-    fn new(parent: &CancellationToken, closed: &CancellationToken) -> Tenure {
-        Tenure { lost: parent.child_token(), closed: closed.clone(), reason: Arc::default() }
+impl LeaseLiveness {
+    fn new(parent: &CancellationToken, closed: &CancellationToken) -> LeaseLiveness {
+        LeaseLiveness { lost: parent.child_token(), closed: closed.clone(), reason: Arc::default() }
     }
 
     pub(crate) fn end(&self, reason: LostReason) {
@@ -105,7 +105,7 @@ impl Tenure {
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     pub(crate) id: LeaseId,
-    pub(crate) tenure: Tenure,
+    pub(crate) tenure: LeaseLiveness,
     /// The result of the first attempt to revoke the lease.
     revoked: watch::Receiver<Option<Result<()>>>,
     _held: Arc<DropGuard>,
@@ -129,11 +129,12 @@ impl Lease {
         if parent.is_cancelled() {
             return Err(Error::Closed);
         }
-        let tenure = Tenure::new(parent, connection.ended());
+        let tenure = LeaseLiveness::new(parent, connection.shutdown_token());
         let held = Arc::new(tenure.lost.clone().drop_guard());
         let ((on_granted, granted), (on_revoked, revoked)) =
             (oneshot::channel(), watch::channel(None));
-        let keeper = Keeper { connection: connection.clone(), tenure: tenure.clone(), on_revoked };
+        let keeper =
+            LeaseTask { connection: connection.clone(), tenure: tenure.clone(), on_revoked };
         tokio::spawn(keeper.run(ttl_seconds, on_granted));
         let granted = parent.run_until_cancelled(granted).await.and_then(Result::ok);
         Ok(Lease { id: granted.ok_or(Error::Closed)??, tenure, revoked, _held: held })
@@ -157,72 +158,80 @@ pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<
     let call = |mut clients: Clients| async move {
         Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() >= 0)
     };
-    connection.repeat(connection.request_timeout(), &doing, call).await
+    connection.call_repeatable(connection.request_timeout(), &doing, call).await
 }
 
-struct Keeper {
+struct LeaseTask {
     connection: Connection,
-    tenure: Tenure,
+    tenure: LeaseLiveness,
     on_revoked: watch::Sender<Option<Result<()>>>,
 }
 
 /// Ends the lease when its task is dropped: the lease's handles may outlive the task's runtime.
-impl Drop for Keeper {
+impl Drop for LeaseTask {
     fn drop(&mut self) {
         self.tenure.end(LostReason::Shutdown);
     }
 }
 
-impl Keeper {
+impl LeaseTask {
     async fn run(self, ttl_seconds: i64, on_granted: oneshot::Sender<Result<LeaseId>>) {
-        let Keeper { connection, tenure, on_revoked } = &self;
+        let LeaseTask { connection, tenure, on_revoked } = &self;
         let grant = |mut clients: Clients| async move {
             let options = LeaseGrantOptions::new().with_id(connection.next_lease().0);
             Ok((boot_time(), clients.lease.grant(ttl_seconds, Some(options)).await?))
         };
-        let (sent, granted) = match connection.repeat_after_close("grant a lease", grant).await {
+        let (sent, granted) = match connection.call_even_if_closed("grant a lease", grant).await {
             Ok(granted) => granted,
             Err(error) => return drop(on_granted.send(Err(error))),
         };
         let (lease, entered) = (LeaseId(granted.id()), connection.scope().enter());
         on_granted.send(Ok(lease)).ok();
         let ttl = Duration::from_secs(granted.ttl().unsigned_abs());
-        let lost = tenure.lost.run_until_cancelled(self.keep(lease, ttl, sent)).await;
+        let lost = tenure.lost.run_until_cancelled(self.renew_until_lost(lease, ttl, sent)).await;
         tenure.end(lost.unwrap_or(LostReason::Resigned));
 
         let revoked = self.revoke(lease).await;
         on_revoked.send_replace(Some(revoked.clone()));
         if tenure.reason() == Some(LostReason::Shutdown) {
-            connection.scope().record(&revoked);
+            connection.scope().record_revocation(&revoked);
         }
         drop(entered);
         if let Err(error) = revoked {
             tracing::debug!(%lease, %error, "the lease may be left to expire");
-            let repeated = timeout(REVOKE_WITHIN, until_available(|| self.revoke(lease)));
-            connection.ended().run_until_cancelled(repeated).await;
+            let repeated =
+                timeout(REVOKE_RETRY_TIMEOUT, retry_until_available(|| self.revoke(lease)));
+            connection.shutdown_token().run_until_cancelled(repeated).await;
         }
     }
 
     /// Renews the lease after each third of its TTL. Returns the reason once the lease is lost.
-    async fn keep(&self, lease: LeaseId, ttl: Duration, mut sent: Duration) -> LostReason {
+    async fn renew_until_lost(
+        &self,
+        lease: LeaseId,
+        ttl: Duration,
+        mut sent: Duration,
+    ) -> LostReason {
         let renewer = Renewer::new(lease, ttl, self.connection.scope().clone());
         let mut due = sent + ttl / 3;
         loop {
             for route in self.connection.standbys() {
-                renewer.stand_by(&route.keep_alives, route.token());
+                renewer.hold_idle_stream(&route.keep_alives, route.token());
             }
-            let expiry = sent + ttl - MARGIN_MAX.min(ttl / 10);
+            let expiry = sent + ttl - EXPIRY_MARGIN_MAX.min(ttl / 10);
             let renewed = tokio::select! {
                 biased;
-                () = until(expiry) => return LostReason::ConnectionLost,
+                () = sleep_until_boot_time(expiry) => return LostReason::ConnectionLost,
                 renewed = self.renew(&renewer, due, expiry) => renewed,
             };
             match renewed {
-                Ok(Some(at)) => (sent, due) = (at, (at + ttl / 3).max(due + RETRY_AFTER)),
+                Ok(Some(at)) => {
+                    (sent, due) = (at, (at + ttl / 3).max(due + KEEP_ALIVE_RETRY_DELAY));
+                }
                 Ok(None) => return LostReason::LeaseExpired,
                 Err(error) => {
                     tracing::debug!(%lease, %error, "keep-alive failed");
-                    due = boot_time() + RETRY_AFTER;
+                    due = boot_time() + KEEP_ALIVE_RETRY_DELAY;
                 }
             }
         }
@@ -236,7 +245,7 @@ impl Keeper {
         due: Duration,
         expiry: Duration,
     ) -> Result<Option<Duration>> {
-        until(due).await;
+        sleep_until_boot_time(due).await;
         let call = |Clients { route, .. }| async move {
             let sent = boot_time();
             let left = renewer.renew(&route.keep_alives, route.token()).await?;
@@ -253,7 +262,7 @@ impl Keeper {
                 done => done.map(drop),
             }
         };
-        self.connection.repeat_after_close(&format!("revoke lease {lease}"), call).await
+        self.connection.call_even_if_closed(&format!("revoke lease {lease}"), call).await
     }
 }
 
@@ -265,13 +274,13 @@ fn boot_time() -> Duration {
     Duration::new(seconds, nanoseconds)
 }
 
-async fn until(moment: Duration) {
+async fn sleep_until_boot_time(moment: Duration) {
     loop {
         let left = moment.saturating_sub(boot_time());
         if left.is_zero() {
             return;
         }
-        sleep(left.min(LOOK_EVERY)).await;
+        sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
     }
 }
 
@@ -282,7 +291,7 @@ mod tests {
     #[test]
     fn the_first_reason_stays() {
         let closed = CancellationToken::new();
-        let [first, second] = [(); 2].map(|()| Tenure::new(&closed, &closed));
+        let [first, second] = [(); 2].map(|()| LeaseLiveness::new(&closed, &closed));
         assert_eq!(first.reason(), None, "it has not ended yet");
         first.end(LostReason::Resigned);
         closed.cancel();

@@ -33,7 +33,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-type Running = Shared<BoxFuture<'static, Result<u64>>>;
+type PendingLogin = Shared<BoxFuture<'static, Result<u64>>>;
 
 pub(crate) struct Login {
     credentials: Credentials,
@@ -49,7 +49,7 @@ struct State {
     number: u64,
     is_valid: bool,
     /// The running logins, by the name of their endpoint.
-    running: BTreeMap<String, Running>,
+    running: BTreeMap<String, PendingLogin>,
 }
 
 impl Login {
@@ -63,7 +63,11 @@ impl Login {
 
     /// Logs in at the endpoint `name`, unless the token is valid. Returns the token's serial
     /// number.
-    pub(crate) async fn ensure(self: &Arc<Self>, name: &str, auth: &AuthClient) -> Result<u64> {
+    pub(crate) async fn ensure_token(
+        self: &Arc<Self>,
+        name: &str,
+        auth: &AuthClient,
+    ) -> Result<u64> {
         let running = {
             let mut state = self.state.lock();
             if state.is_valid {
@@ -83,12 +87,12 @@ impl Login {
     }
 
     /// Makes the next call log in, unless a newer token has replaced token `number`.
-    pub(crate) fn reject(&self, number: u64) {
+    pub(crate) fn invalidate_token(&self, number: u64) {
         let mut state = self.state.lock();
         state.is_valid &= state.number != number;
     }
 
-    fn start(self: &Arc<Self>, state: &mut State, name: &str, auth: &AuthClient) -> Running {
+    fn start(self: &Arc<Self>, state: &mut State, name: &str, auth: &AuthClient) -> PendingLogin {
         let spawn = || {
             let task = tokio::spawn(Arc::clone(self).log_in(name.to_owned(), auth.clone()));
             task.map(|ended| ended.unwrap_or(Err(Error::Closed))).boxed().shared()

@@ -26,14 +26,14 @@ use kat_proto::etcdserverpb::{
 
 /// The base of the client's watch IDs. A server that assigns its own IDs counts from 0, so the
 /// client can detect such a server.
-const ID_FIRST: i64 = 1 << 40;
+const WATCH_ID_BASE: i64 = 1 << 40;
 
 /// The watch ID in a refused creation, and in a progress notification for the whole stream.
-const NO_ID: i64 = -1;
+const NO_WATCH_ID: i64 = -1;
 
-/// A stream of [`Group::Resumed`] is replaced once its cancelled watchers outnumber its open
+/// A stream of [`WatchGroup::Resumed`] is replaced once its cancelled watchers outnumber its open
 /// watchers by more than this count.
-const CANCELLED_MAX: usize = 8;
+const EXCESS_CANCELLED_WATCHERS_MAX: usize = 8;
 
 /// A stream counts as congested if more bytes than this arrive while a new watcher waits for its
 /// confirmation.
@@ -47,7 +47,7 @@ const STREAMS_MAX: usize = 32;
 
 /// A class of watchers. Each class has its own stream to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Group {
+pub(crate) enum WatchGroup {
     Watches,
     /// The watchers of views, which need progress notifications. A server sends none while any
     /// watcher of the stream lags or starts at a future revision.
@@ -61,7 +61,7 @@ pub(crate) enum Group {
 
 /// The watch streams of one endpoint and group.
 pub(crate) struct Multiplexer {
-    group: Group,
+    group: WatchGroup,
     dial: Dialer,
     /// Whether the server ignores the client's watch IDs, as etcd's gRPC proxy does. That proxy
     /// also confirms watchers in any order, so watchers are then created one at a time.
@@ -96,13 +96,13 @@ enum Command {
 }
 
 impl Multiplexer {
-    pub(crate) fn new(dial: Dialer, group: Group) -> Multiplexer {
+    pub(crate) fn new(dial: Dialer, group: WatchGroup) -> Multiplexer {
         let state = State {
             channel: dial.monitored(),
             streams: Vec::new(),
             received_bytes: Arc::default(),
             token: None,
-            next_id: ID_FIRST,
+            next_id: WATCH_ID_BASE,
         };
         Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
     }
@@ -228,7 +228,7 @@ impl Drop for Watcher {
 
 /// The state of the task that runs one gRPC watch stream.
 struct SharedStream {
-    group: Group,
+    group: WatchGroup,
     cancelled: usize,
     /// Whether two watchers have ever been unconfirmed at once.
     has_pipelined: bool,
@@ -261,13 +261,14 @@ impl SharedStream {
                     None => return,
                 },
                 response = responses.next() => {
-                    let response = response.unwrap_or_else(|| Err(duplex::ended()));
+                    let response = response.unwrap_or_else(|| Err(duplex::stream_ended_status()));
                     if let Err(failure) = response.and_then(|it| self.on_response(it)) {
                         break failure;
                     }
                 }
             }
-            if self.group == Group::Resumed && CANCELLED_MAX + self.watchers.len() < self.cancelled
+            if self.group == WatchGroup::Resumed
+                && EXCESS_CANCELLED_WATCHERS_MAX + self.watchers.len() < self.cancelled
             {
                 break Status::unavailable(STREAM_REPLACED);
             }
@@ -315,7 +316,7 @@ impl SharedStream {
         if response.created {
             return self.on_created(response);
         }
-        if response.watch_id == NO_ID {
+        if response.watch_id == NO_WATCH_ID {
             for recipient in std::mem::take(&mut self.awaiting_progress).values() {
                 recipient.send(Ok(response.clone())).ok();
             }

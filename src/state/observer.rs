@@ -10,15 +10,15 @@ use std::task::{Context, Poll};
 use futures::Stream;
 use tokio::sync::mpsc;
 
-use crate::connection::{Backoff, Connection, until_available};
+use crate::connection::{Backoff, Connection, retry_until_available};
 use crate::error::{Error, Result};
-use crate::multiplexer::Group;
-use crate::queue::{Leader, Queue};
-use crate::source::{Source, Target};
+use crate::multiplexer::WatchGroup;
+use crate::queue::{CandidateQueue, Leader};
+use crate::source::{RawWatch, WatchTarget};
 use kat_proto::ids::{LeaseId, Revision};
 
 /// The most leader changes buffered for a slow reader. The watch pauses while the buffer is full.
-const CHANGES_MAX: usize = 256;
+const BUFFERED_CHANGES_MAX: usize = 256;
 
 /// A stream of an election's leaders: the current one, then every change. `None` means no leader.
 ///
@@ -37,11 +37,11 @@ impl Stream for LeaderStream {
 /// Starts observing the election at `prefix`. Returns once the current leader is known.
 pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderStream> {
     let begun = begin(&connection, prefix, Revision(0)).await?;
-    let (sender, receiver) = mpsc::channel(CHANGES_MAX);
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHANGES_MAX);
     tokio::spawn(async move {
         let error = tokio::select! {
             () = sender.closed() => return,
-            () = connection.ended().cancelled() => Error::Closed,
+            () = connection.shutdown_token().cancelled() => Error::Closed,
             Err(error) = follow(&connection, begun, &sender) => error,
         };
         drop(connection);
@@ -51,23 +51,27 @@ pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderS
     Ok(LeaderStream(receiver))
 }
 
-async fn begin(connection: &Connection, prefix: &str, at: Revision) -> Result<(Queue, Source)> {
-    let queue = match Queue::read(connection, prefix, at).await {
+async fn begin(
+    connection: &Connection,
+    prefix: &str,
+    at: Revision,
+) -> Result<(CandidateQueue, RawWatch)> {
+    let queue = match CandidateQueue::read(connection, prefix, at).await {
         // After a restore, the revision may lie in the future.
         Err(Error::Compacted { .. } | Error::Misuse { .. }) => {
-            Queue::read(connection, prefix, Revision(0)).await?
+            CandidateQueue::read(connection, prefix, Revision(0)).await?
         }
         queue => queue?,
     };
-    let target = Target::prefix(prefix).in_group(Group::Elections);
+    let target = WatchTarget::prefix(prefix).in_group(WatchGroup::Elections);
     let start = Revision(queue.revision.0 + 1);
-    Ok((queue, Source::open(connection, &target, start).await?))
+    Ok((queue, RawWatch::open(connection, &target, start).await?))
 }
 
 /// Sends each change of leader to `leaders`, until an error that a retry cannot fix.
 async fn follow(
     connection: &Connection,
-    (mut queue, source): (Queue, Source),
+    (mut queue, source): (CandidateQueue, RawWatch),
     leaders: &mpsc::Sender<Result<Option<Leader>>>,
 ) -> Result<Infallible> {
     let (mut reported, mut found, mut source) = (None, vec![queue.leader()], Some(source));
@@ -81,7 +85,7 @@ async fn follow(
         let Some(watch) = &mut source else {
             Backoff::new().wait().await;
             let again =
-                until_available(|| begin(connection, &queue.prefix, queue.revision)).await?;
+                retry_until_available(|| begin(connection, &queue.prefix, queue.revision)).await?;
             (queue, source) = (again.0, Some(again.1));
             found.push(queue.leader());
             continue;

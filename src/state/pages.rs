@@ -4,7 +4,7 @@ use etcd_client::{GetOptions, KeyValue};
 
 use crate::connection::Connection;
 use crate::error::{Error, Obstacle, Result};
-use crate::keys::{end_of, first_key, revision};
+use crate::keys::{first_key, prefix_range_end, revision};
 use crate::route::Clients;
 use crate::types::{KV, Listing};
 use kat_proto::ids::Revision;
@@ -16,7 +16,7 @@ const PAGE_KEYS_MAX: usize = 1_000;
 const PAGE_BYTES: usize = 4 << 20;
 
 /// A function that converts a listed key, or returns `None` to skip the key.
-type Translate = fn(&KeyValue) -> Option<Result<KV>>;
+type ConvertKey = fn(&KeyValue) -> Option<Result<KV>>;
 
 /// A list of keys that is read one page at a time. All pages use the first page's revision.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Pages {
     /// An error if the client was closed.
     connection: Result<Connection>,
     prefix: String,
-    each: Translate,
+    each: ConvertKey,
     /// The first key of the next page; `None` after the last page.
     from: Option<Vec<u8>>,
     /// The revision at which all pages are read; 0 before the first page.
@@ -34,7 +34,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    pub(crate) fn new(connection: Result<Connection>, prefix: &str, each: Translate) -> Pages {
+    pub(crate) fn new(connection: Result<Connection>, prefix: &str, each: ConvertKey) -> Pages {
         let (from, prefix) = (Some(first_key(prefix).to_vec()), prefix.to_owned());
         let (revision, keys_max, page_bytes) = (Revision(0), PAGE_KEYS_FIRST, PAGE_BYTES);
         Pages { connection, prefix, each, from, revision, keys_max, page_bytes }
@@ -48,7 +48,7 @@ impl Pages {
     /// page. After [`Error::Compacted`], begin a new list.
     pub async fn next_page(&mut self) -> Result<Option<Listing>> {
         let Some(from) = self.from.as_deref() else { return Ok(None) };
-        let (doing, end) = (format!("list {:?}", self.prefix), &end_of(&self.prefix)[..]);
+        let (doing, end) = (format!("list {:?}", self.prefix), &prefix_range_end(&self.prefix)[..]);
         let (connection, at) = (self.connection.clone()?, self.revision.0);
         let page = loop {
             let count = self.keys_max;
@@ -89,7 +89,7 @@ impl Pages {
 pub(crate) async fn list(
     connection: &Connection,
     prefix: &str,
-    each: Translate,
+    each: ConvertKey,
 ) -> Result<Listing> {
     match read_pages(connection, prefix, each).await {
         Err(Error::Compacted { .. }) => read_pages(connection, prefix, each).await,
@@ -97,7 +97,7 @@ pub(crate) async fn list(
     }
 }
 
-async fn read_pages(connection: &Connection, prefix: &str, each: Translate) -> Result<Listing> {
+async fn read_pages(connection: &Connection, prefix: &str, each: ConvertKey) -> Result<Listing> {
     let (mut pages, mut items) = (Pages::new(Ok(connection.clone()), prefix, each), Vec::new());
     while let Some(page) = pages.next_page().await? {
         items.extend(page.items);

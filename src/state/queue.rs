@@ -1,4 +1,5 @@
-//! [`Queue`]: the candidates of an election or a lock, with the keys of Go's `concurrency` package.
+//! [`CandidateQueue`]: the candidates of an election or a lock, with the keys of Go's `concurrency`
+//! package.
 //!
 //! A candidate writes `NAME/LEASE` with its lease, and the oldest key wins. Keys without a lease,
 //! and keys of a nested name such as `NAME/a`, are not candidates. Go's package would wait for
@@ -27,7 +28,7 @@ pub struct Leader {
 
 /// The candidates of an election or a lock, at one revision.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub(crate) struct CandidateQueue {
     pub(crate) prefix: String,
     pub(crate) revision: Revision,
     candidates: BTreeMap<String, Leader>,
@@ -35,15 +36,20 @@ pub(crate) struct Queue {
     strays: Vec<KeyValue>,
 }
 
-impl Queue {
+impl CandidateQueue {
     /// Reads the queue at a revision; 0 is the current one.
-    pub(crate) async fn read(connection: &Connection, prefix: &str, at: Revision) -> Result<Queue> {
+    pub(crate) async fn read(
+        connection: &Connection,
+        prefix: &str,
+        at: Revision,
+    ) -> Result<CandidateQueue> {
         let call = |mut clients: Clients| async move {
             clients.kv.get(prefix, Some(GetOptions::new().with_prefix().with_revision(at.0))).await
         };
         let mut response = connection.read(&format!("read the queue {prefix:?}"), call).await?;
         let revision = if at.0 == 0 { revision(response.header()) } else { at };
-        let mut queue = Queue { prefix: prefix.to_owned(), revision, ..Queue::default() };
+        let mut queue =
+            CandidateQueue { prefix: prefix.to_owned(), revision, ..CandidateQueue::default() };
         for kv in response.take_kvs() {
             match kv.lease() == 0 || kv.key_str().is_err() {
                 true => queue.strays.push(kv),
@@ -121,7 +127,7 @@ mod tests {
             create_revision: Revision(created),
         });
         let candidates = [&first, &second, &third].map(|it| (it.key.clone(), it.clone())).into();
-        let queue = Queue { candidates, ..Queue::default() };
+        let queue = CandidateQueue { candidates, ..CandidateQueue::default() };
         assert_eq!((queue.before(&first), queue.before(&third)), (None, Some(&second)));
         assert_eq!(queue.leader(), Some(first));
     }

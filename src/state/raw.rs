@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::route::{Clients, Service, client_over};
 
 /// The streaming RPCs that cannot be retried, or whose first response may never come.
-const STREAMS: [&str; 3] = [
+const STREAMING_RPC_PATHS: [&str; 3] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/v3electionpb.Election/Observe",
@@ -24,7 +24,7 @@ const STREAMS: [&str; 3] = [
 
 pub(crate) fn client(connection: Connection) -> Client {
     client_over(Service::new(tower::service_fn(move |request: Request<Body>| {
-        let sending = match STREAMS.contains(&request.uri().path()) {
+        let sending = match STREAMING_RPC_PATHS.contains(&request.uri().path()) {
             true => open_stream(connection.clone(), request).boxed(),
             false => send(connection.clone(), request).boxed(),
         };

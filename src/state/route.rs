@@ -18,9 +18,9 @@ use tower::{BoxError, ServiceExt as _};
 
 use crate::keep_alive::KeepAliveStreams;
 use crate::login::Login;
-use crate::multiplexer::{Group, Multiplexer};
+use crate::multiplexer::{Multiplexer, WatchGroup};
 use crate::send_once;
-use crate::traffic::{OF_ATTEMPT, Reconnect, Traffic};
+use crate::traffic::{ATTEMPT_TRAFFIC, Reconnect, Traffic};
 use kat_net::channel::Dialer;
 
 /// A gRPC connection as a type-erased tower service, so that middleware can wrap it.
@@ -38,7 +38,7 @@ pub(crate) struct Route {
     /// may use up the server's limit of streams per connection.
     pub(crate) raw: Service,
     pub(crate) traffic: Arc<Traffic>,
-    /// The watch multiplexers, indexed by [`Group`].
+    /// The watch multiplexers, indexed by [`WatchGroup`].
     pub(crate) watches: [Multiplexer; 4],
     pub(crate) keep_alives: KeepAliveStreams,
     kv: KvClient,
@@ -71,8 +71,13 @@ impl Route {
             auth: client_over(calls).auth_client(),
             raw: service(erased(dial.monitored()), login.clone()),
             traffic,
-            watches: [Group::Watches, Group::Views, Group::Resumed, Group::Elections]
-                .map(|it| Multiplexer::new(dial.clone(), it)),
+            watches: [
+                WatchGroup::Watches,
+                WatchGroup::Views,
+                WatchGroup::Resumed,
+                WatchGroup::Elections,
+            ]
+            .map(|it| Multiplexer::new(dial.clone(), it)),
             keep_alives: KeepAliveStreams::new(leases, dial),
             // As in etcd's own client, a response may be of any size.
             kv: metered.kv_client().max_decoding_message_size(usize::MAX),
@@ -113,7 +118,7 @@ fn service(channel: Service, login: Option<Arc<Login>>) -> Service {
         if let Some(token) = login.as_deref().and_then(Login::token) {
             request.headers_mut().insert("token", token);
         }
-        request.map(send_once::guard)
+        request.map(send_once::guard_body)
     };
     Service::new(channel.map_request(prepare))
 }
@@ -123,7 +128,7 @@ fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Se
     let traffic = Arc::clone(traffic);
     Service::new(service.map_future(move |response| {
         let (traffic, reconnect, began) = (Arc::clone(&traffic), reconnect.clone(), Instant::now());
-        let of_attempt = OF_ATTEMPT.try_with(Arc::clone).unwrap_or_default();
+        let of_attempt = ATTEMPT_TRAFFIC.try_with(Arc::clone).unwrap_or_default();
         let count = move |body| {
             let body = of_attempt.count(body, began.elapsed(), None);
             traffic.count(body, began.elapsed(), Some(reconnect))

@@ -29,14 +29,14 @@ impl Scope {
     }
 
     /// Records a lease revocation that failed during shutdown, so that `end` returns the error.
-    pub(crate) fn record(&self, revoked: &Result<()>) {
+    pub(crate) fn record_revocation(&self, revoked: &Result<()>) {
         if let Err(error) = revoked {
             *self.failure.lock() = Some(error.clone());
         }
     }
 
     /// Returns a child scope, which also ends when this scope ends.
-    pub(crate) fn inner(&self) -> Scope {
+    pub(crate) fn child(&self) -> Scope {
         let (ended, outer) = (self.ended.child_token(), Some(self.sessions.clone()));
         Scope { ended, outer, ..Scope::default() }
     }

@@ -60,7 +60,7 @@ impl SendOnce {
 }
 
 /// Makes the body of a write fail unless its attempt is the sender. Other bodies stay as they are.
-pub(crate) fn guard(body: Body) -> Body {
+pub(crate) fn guard_body(body: Body) -> Body {
     let Ok((write, number)) = ATTEMPT.try_with(Clone::clone) else { return body };
     Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
         let mut state = write.0.lock();

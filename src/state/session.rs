@@ -23,7 +23,7 @@ pub struct Session {
 
 impl Session {
     pub(crate) async fn begin(connection: Connection, ttl_seconds: i64) -> Result<Session> {
-        let lease = Lease::grant(&connection, ttl_seconds, connection.ended()).await?;
+        let lease = Lease::grant(&connection, ttl_seconds, connection.shutdown_token()).await?;
         Ok(Session { lost: lease.tenure.lost.clone(), lease_id: lease.id, lease, connection })
     }
 

@@ -1,13 +1,13 @@
-//! [`Source`]: a watch on one connection. The caller decides how to resume when the watch breaks.
+//! [`RawWatch`]: a watch on one connection. The caller decides how to resume when the watch breaks.
 
 use std::time::Duration;
 
 use tonic::Status;
 
 use crate::connection::Connection;
-use crate::error::{Error, Obstacle, Result, is_stale_identity};
-use crate::keys::{end_of, first_key};
-use crate::multiplexer::{Group, STREAM_REPLACED, Watcher};
+use crate::error::{Error, Obstacle, Result, is_stale_token};
+use crate::keys::{first_key, prefix_range_end};
+use crate::multiplexer::{STREAM_REPLACED, WatchGroup, Watcher};
 use crate::route::Clients;
 use crate::types::{EventKind, KV, WatchEvent};
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -16,46 +16,46 @@ use kat_proto::mvccpb::event::EventType;
 use kat_proto::mvccpb::{Event, KeyValue};
 
 /// The shortest wait for a confirmation on a congested stream, before a new connection is tried.
-const LATE_AFTER_MIN: Duration = Duration::from_millis(100);
+const CONFIRMATION_WAIT_MIN: Duration = Duration::from_millis(100);
 
-/// The limit on the growing timeout of [`Source::reopen`], which gives up beyond this limit.
+/// The limit on the growing timeout of [`RawWatch::reopen`], which gives up beyond this limit.
 const REOPEN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The key or prefix to watch, with the watch's options.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct WatchTarget {
     pub(crate) key: String,
-    pub(crate) group: Group,
+    pub(crate) group: WatchGroup,
     is_prefix: bool,
     has_previous_values: bool,
 }
 
-impl Target {
-    pub(crate) fn key(key: &str) -> Target {
-        Target {
+impl WatchTarget {
+    pub(crate) fn key(key: &str) -> WatchTarget {
+        WatchTarget {
             key: key.to_owned(),
-            group: Group::Watches,
+            group: WatchGroup::Watches,
             is_prefix: false,
             has_previous_values: false,
         }
     }
 
-    pub(crate) fn prefix(prefix: &str) -> Target {
-        Target { is_prefix: true, ..Target::key(prefix) }
+    pub(crate) fn prefix(prefix: &str) -> WatchTarget {
+        WatchTarget { is_prefix: true, ..WatchTarget::key(prefix) }
     }
 
-    pub(crate) fn in_group(self, group: Group) -> Target {
-        Target { group, ..self }
+    pub(crate) fn in_group(self, group: WatchGroup) -> WatchTarget {
+        WatchTarget { group, ..self }
     }
 
-    pub(crate) fn with_previous_values(self) -> Target {
-        Target { has_previous_values: true, ..self }
+    pub(crate) fn with_previous_values(self) -> WatchTarget {
+        WatchTarget { has_previous_values: true, ..self }
     }
 }
 
 /// A watch that the server has confirmed. Its responses queue without a limit, so a caller that
 /// stops reading must drop the watch.
-pub(crate) struct Source {
+pub(crate) struct RawWatch {
     /// The revision of the member when the watch was created.
     pub(crate) created: Revision,
     watcher: Watcher,
@@ -64,29 +64,35 @@ pub(crate) struct Source {
     doing: String,
 }
 
-impl Source {
+impl RawWatch {
     /// Opens a watch from revision `start`. Returns once the store has confirmed the watch.
     pub(crate) async fn open(
         connection: &Connection,
-        target: &Target,
+        target: &WatchTarget,
         start: Revision,
-    ) -> Result<Source> {
+    ) -> Result<RawWatch> {
         let timeout = connection.request_timeout();
-        Source::open_within(connection, target, start, timeout, LATE_AFTER_MIN.max(timeout / 5))
-            .await
+        RawWatch::open_within(
+            connection,
+            target,
+            start,
+            timeout,
+            CONFIRMATION_WAIT_MIN.max(timeout / 5),
+        )
+        .await
     }
 
     /// Opens a watch with a growing timeout. The confirmation queues after the events that other
     /// watchers of the stream have missed, and each abandoned attempt adds more such events.
     pub(crate) async fn reopen(
         connection: &Connection,
-        target: &Target,
+        target: &WatchTarget,
         start: Revision,
-    ) -> Result<Source> {
+    ) -> Result<RawWatch> {
         let mut timeout = connection.request_timeout();
         loop {
             // A second connection would fetch the missed events twice.
-            match Source::open_within(connection, target, start, timeout, Duration::MAX).await {
+            match RawWatch::open_within(connection, target, start, timeout, Duration::MAX).await {
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. })
                     if !timeout.is_zero() && timeout < REOPEN_TIMEOUT_MAX =>
                 {
@@ -99,15 +105,20 @@ impl Source {
 
     async fn open_within(
         connection: &Connection,
-        target: &Target,
+        target: &WatchTarget,
         start: Revision,
         timeout: Duration,
         late_after: Duration,
-    ) -> Result<Source> {
+    ) -> Result<RawWatch> {
         let create = |Clients { route, .. }| async move {
             let request = WatchCreateRequest {
                 key: first_key(&target.key).to_vec().into(),
-                range_end: if target.is_prefix { end_of(&target.key) } else { Vec::new() }.into(),
+                range_end: if target.is_prefix {
+                    prefix_range_end(&target.key)
+                } else {
+                    Vec::new()
+                }
+                .into(),
                 start_revision: start.0,
                 prev_kv: target.has_previous_values,
                 progress_notify: true,
@@ -115,12 +126,13 @@ impl Source {
             };
             let (watches, token) = (&route.watches[target.group as usize], route.token());
             let (watcher, first) = watches.watch(&request, token.as_ref(), late_after).await?;
-            let created = last_revision(&accept(first)?);
+            let created = last_revision(&fail_if_cancelled(first)?);
             Ok((watcher, created, route.index))
         };
         let doing = format!("watch {:?}", target.key);
-        let (watcher, created, endpoint) = connection.repeat(timeout, &doing, create).await?;
-        Ok(Source { created, watcher, connection: connection.clone(), endpoint, doing })
+        let (watcher, created, endpoint) =
+            connection.call_repeatable(timeout, &doing, create).await?;
+        Ok(RawWatch { created, watcher, connection: connection.clone(), endpoint, doing })
     }
 
     /// Returns the events of whole revisions, or a progress notification. After
@@ -130,16 +142,16 @@ impl Source {
         if let Ok(WatchResponse { compact_revision: compacted @ 1.., .. }) = response {
             return Err(Error::Compacted { compact_revision: Revision(compacted) });
         }
-        response.and_then(accept).map_err(|status| {
+        response.and_then(fail_if_cancelled).map_err(|status| {
             let is_replaced = status.message() == STREAM_REPLACED;
             let error = Error::from_client(&status.into(), &self.doing, false);
-            if is_stale_identity(&error) {
+            if is_stale_token(&error) {
                 // The next watch logs in, or is refused.
                 let (why, detail) = (Obstacle::Unreachable, error.to_string());
                 return Error::Unavailable { why, maybe_applied: false, detail };
             }
             if !is_replaced {
-                self.connection.turn_from(self.endpoint);
+                self.connection.fail_over_from(self.endpoint);
             }
             error
         })
@@ -151,7 +163,7 @@ impl Source {
     }
 }
 
-fn accept(response: WatchResponse) -> Result<WatchResponse, Status> {
+fn fail_if_cancelled(response: WatchResponse) -> Result<WatchResponse, Status> {
     // The cancel reason is a formatted gRPC status: extract its message.
     let reason = response.cancel_reason.as_str();
     let text = reason.rsplit_once("desc = ").map_or(reason, |(_, text)| text);

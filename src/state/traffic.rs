@@ -9,30 +9,30 @@ use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
 /// The length of a gRPC message's prefix: the compression flag and the message length.
-const PREFIX_BYTES: u64 = 5;
+const GRPC_PREFIX_BYTES: u64 = 5;
 
 /// The most outstanding bytes of a cancelled response for which its connection is kept. Resetting
 /// the stream does not stop the bytes that are already in the buffers of sockets and proxies.
 const ABANDONED_BYTES_MAX: u64 = 64 << 10;
 
 /// The interval at which the download rates of a read's competing attempts are compared.
-const COMPARE_EVERY: Duration = Duration::from_millis(150);
+const RATE_COMPARISON_INTERVAL: Duration = Duration::from_millis(150);
 
 tokio::task_local! {
     /// The traffic of the attempt that is being polled.
-    pub(crate) static OF_ATTEMPT: Arc<Traffic>;
+    pub(crate) static ATTEMPT_TRAFFIC: Arc<Traffic>;
 }
 
 /// Byte and latency counters for the unary responses of one endpoint, or of one attempt.
 #[derive(Default)]
-pub(crate) struct Traffic(Mutex<Sample>);
+pub(crate) struct Traffic(Mutex<TrafficSample>);
 
 /// A function that replaces the connection of a cancelled large response.
 pub(crate) type Reconnect = Arc<dyn Fn() + Send + Sync>;
 
 /// The counters of [`Traffic`] at one time.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Sample {
+pub(crate) struct TrafficSample {
     pub(crate) received_bytes: u64,
     /// The bytes that are still missing from the responses that have begun.
     missing_bytes: u64,
@@ -49,7 +49,7 @@ struct Download {
 }
 
 impl Traffic {
-    pub(crate) fn sample(&self) -> Sample {
+    pub(crate) fn sample(&self) -> TrafficSample {
         *self.0.lock()
     }
 
@@ -69,10 +69,15 @@ impl Traffic {
     }
 }
 
-impl Sample {
+impl TrafficSample {
     /// Returns whether response bytes have arrived since the sample `before`, taken one `interval`
     /// ago, and fast enough to complete the responses within the time `left`.
-    pub(crate) fn is_on_time(self, before: Sample, interval: Duration, left: Duration) -> bool {
+    pub(crate) fn is_on_time(
+        self,
+        before: TrafficSample,
+        interval: Duration,
+        left: Duration,
+    ) -> bool {
         let received = u128::from(self.received_bytes - before.received_bytes);
         // A response that began during the interval shows no rate yet.
         let missing = u128::from(self.missing_bytes.min(before.missing_bytes));
@@ -85,7 +90,7 @@ impl Download {
         let mut total = self.traffic.0.lock();
         let missing = self.missing_bytes.get_or_insert_with(|| {
             let length = chunk.get(1..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
-            let announced = PREFIX_BYTES + u64::from(u32::from_be_bytes(length));
+            let announced = GRPC_PREFIX_BYTES + u64::from(u32::from_be_bytes(length));
             total.missing_bytes += announced;
             announced
         });
@@ -113,7 +118,7 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
     if attempts.len() < 2 {
         return std::future::pending().await;
     }
-    let (mut since, mut before) = (Instant::now(), Vec::<(usize, Sample)>::new());
+    let (mut since, mut before) = (Instant::now(), Vec::<(usize, TrafficSample)>::new());
     loop {
         let samples = attempts.iter().map(|traffic| traffic.sample()).enumerate();
         let samples = Vec::from_iter(samples.filter(|(_, sample)| 0 < sample.missing_bytes));
@@ -126,7 +131,7 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
         } else if let Some(best) = winner(&Vec::from_iter(rivals), now - since, deadline - now) {
             return positions.filter(|at| *at != samples[best].0).collect();
         }
-        sleep(COMPARE_EVERY).await;
+        sleep(RATE_COMPARISON_INTERVAL).await;
     }
 }
 

@@ -16,20 +16,20 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::connection::{Backoff, Connection};
 use crate::error::{Error, Result};
 use crate::keys::key_value;
-use crate::multiplexer::Group;
+use crate::multiplexer::WatchGroup;
 use crate::pages;
-use crate::source::{Source, Target, events, last_revision};
+use crate::source::{RawWatch, WatchTarget, events, last_revision};
 use crate::types::{EventKind, KV, Listing, WatchEvent};
 use kat_proto::ids::Revision;
 
 /// The first wait for an event before a progress notification is requested. The wait grows up to
-/// `PROGRESS_AFTER_MAX`.
-const PROGRESS_AFTER_MIN: Duration = Duration::from_millis(5);
-const PROGRESS_AFTER_MAX: Duration = Duration::from_millis(500);
+/// `PROGRESS_REQUEST_DELAY_MAX`.
+const PROGRESS_REQUEST_DELAY_MIN: Duration = Duration::from_millis(5);
+const PROGRESS_REQUEST_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The number of consecutive refusals of the client certificate that make a view fail. A server
 /// that is stopping can look like one refusal.
-const REFUSALS_MIN: u32 = 3;
+const CERTIFICATE_REFUSALS_MIN: u32 = 3;
 
 /// The number of consecutive suspected certificate refusals, without a TLS alert, that make a view
 /// fail. They take about 15 s. A TLS proxy also closes connections without an alert while its
@@ -44,12 +44,12 @@ const GUESSED_REFUSALS_MIN: u32 = 22;
 /// the view continues once the certificate's files are renewed.
 #[derive(Debug)]
 pub struct View {
-    shared: Arc<Shared>,
+    shared: Arc<SharedView>,
     _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedView {
     state: Mutex<State>,
     changed: Notify,
     wants_progress: Notify,
@@ -77,9 +77,9 @@ struct State {
 }
 
 /// A guard that closes the view when its task is dropped, such as at the runtime's shutdown.
-struct Follower(Arc<Shared>);
+struct CloseGuard(Arc<SharedView>);
 
-impl Drop for Follower {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         self.0.update(|state| state.error = state.error.take().or(Some(Error::Closed)));
     }
@@ -87,13 +87,13 @@ impl Drop for Follower {
 
 impl View {
     pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<View> {
-        let (shared, prefix) = (Arc::<Shared>::default(), prefix.to_owned());
+        let (shared, prefix) = (Arc::<SharedView>::default(), prefix.to_owned());
         shared.update(|state| state.has_changed = true);
         let source = shared.load(&connection, &prefix).await?;
-        let own = Follower(Arc::clone(&shared));
+        let own = CloseGuard(Arc::clone(&shared));
         let task = tokio::spawn(async move {
             let following = own.0.follow(&connection, &prefix, source);
-            let ended = connection.ended().run_until_cancelled(following).await;
+            let ended = connection.shutdown_token().run_until_cancelled(following).await;
             own.0.update(|state| state.error = ended.and_then(Result::err));
         });
         Ok(View { shared, _task: AbortOnDropHandle::new(task) })
@@ -127,7 +127,8 @@ impl View {
     /// The write may be outside the prefix. With etcd before 3.5.13, this can return too early:
     /// those versions may report progress ahead of events.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
-        let (mut pause, mut due) = (PROGRESS_AFTER_MIN, Instant::now() + PROGRESS_AFTER_MIN);
+        let (mut pause, mut due) =
+            (PROGRESS_REQUEST_DELAY_MIN, Instant::now() + PROGRESS_REQUEST_DELAY_MIN);
         loop {
             let changed = self.shared.changed.notified();
             if revision <= self.revision()? {
@@ -135,7 +136,7 @@ impl View {
             }
             if timeout_at(due, changed).await.is_err() {
                 self.shared.wants_progress.notify_one();
-                pause = PROGRESS_AFTER_MAX.min(4 * pause);
+                pause = PROGRESS_REQUEST_DELAY_MAX.min(4 * pause);
                 due = Instant::now() + pause;
             }
         }
@@ -162,22 +163,22 @@ impl View {
     }
 }
 
-impl Shared {
+impl SharedView {
     fn update(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock());
         self.changed.notify_waiters();
     }
 
-    async fn load(&self, connection: &Connection, prefix: &str) -> Result<Source> {
+    async fn load(&self, connection: &Connection, prefix: &str) -> Result<RawWatch> {
         // The watch comes first, so that a restore during the list breaks it.
-        let target = Target::prefix(prefix).in_group(Group::Views);
-        let source = Source::open(connection, &target, Revision(0)).await?;
+        let target = WatchTarget::prefix(prefix).in_group(WatchGroup::Views);
+        let source = RawWatch::open(connection, &target, Revision(0)).await?;
         let listing = pages::list(connection, prefix, |kv| key_value(kv).ok().map(Ok)).await?;
         self.update(|state| state.replace(listing));
         Ok(source)
     }
 
-    async fn follow(&self, to: &Connection, prefix: &str, first: Source) -> Result<Infallible> {
+    async fn follow(&self, to: &Connection, prefix: &str, first: RawWatch) -> Result<Infallible> {
         let (mut source, mut backoff) = (Ok(first), Backoff::new());
         loop {
             let Err(ended) = match source {
@@ -203,7 +204,7 @@ impl Shared {
     /// answer within `timeout`. Only a new list can then show the store's progress.
     async fn apply_events(
         &self,
-        mut source: Source,
+        mut source: RawWatch,
         timeout: Duration,
         backoff: &mut Backoff,
     ) -> Result<Infallible> {
@@ -228,7 +229,7 @@ impl Shared {
 
 impl State {
     fn refusal(&self) -> Option<Error> {
-        let outage = self.outage.as_ref().filter(|_| REFUSALS_MIN <= self.refusals)?;
+        let outage = self.outage.as_ref().filter(|_| CERTIFICATE_REFUSALS_MIN <= self.refusals)?;
         let is_certain = !outage.is_refusal_a_guess() || GUESSED_REFUSALS_MIN <= self.refusals;
         is_certain.then(|| outage.clone())
     }

@@ -24,12 +24,12 @@ use tokio::task::coop;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backlog::Backlog;
-use crate::connection::{Backoff, Connection, until_available};
+use crate::connection::{Backoff, Connection, retry_until_available};
 use crate::error::{Error, Result};
 use crate::keys::{first_key, revision};
-use crate::multiplexer::Group;
+use crate::multiplexer::WatchGroup;
 use crate::route::Clients;
-use crate::source::{Source, Target, events, last_revision};
+use crate::source::{RawWatch, WatchTarget, events, last_revision};
 use crate::types::WatchEvent;
 use kat_proto::ids::Revision;
 
@@ -70,17 +70,17 @@ impl Stream for WatchStream {
 /// Opens a watch that resumes after failures. Returns once the store has confirmed the watch.
 pub(crate) async fn open(
     connection: &Connection,
-    target: Target,
+    target: WatchTarget,
     start: Revision,
 ) -> Result<WatchStream> {
     let target = target.with_previous_values();
-    let source = Source::open(connection, &target, start).await?;
+    let source = RawWatch::open(connection, &target, start).await?;
     let created = source.created;
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
-    let (backlog, ended) = (Arc::new(connection.backlog()), connection.ended().clone());
+    let (backlog, ended) = (Arc::new(connection.backlog()), connection.shutdown_token().clone());
     let connection = connection.clone();
     let mut pump =
-        Pump { connection, target, backlog: Arc::clone(&backlog), next, reached: created };
+        WatchTask { connection, target, backlog: Arc::clone(&backlog), next, reached: created };
     let task = tokio::spawn(async move {
         if let Some(Err(error)) = ended.run_until_cancelled(pump.run(source)).await {
             pump.backlog.end(error);
@@ -89,9 +89,9 @@ pub(crate) async fn open(
     Ok(WatchStream { created, backlog, _task: AbortOnDropHandle::new(task) })
 }
 
-struct Pump {
+struct WatchTask {
     connection: Connection,
-    target: Target,
+    target: WatchTarget,
     backlog: Arc<Backlog>,
     /// The first revision that was not delivered yet.
     next: Revision,
@@ -100,30 +100,30 @@ struct Pump {
 }
 
 /// Ends the stream with `Closed` when the task is dropped, as when its client or runtime ends.
-impl Drop for Pump {
+impl Drop for WatchTask {
     fn drop(&mut self) {
         self.backlog.end(Error::Closed);
     }
 }
 
-impl Pump {
-    async fn run(&mut self, mut source: Source) -> Result<Infallible> {
+impl WatchTask {
+    async fn run(&mut self, mut source: RawWatch) -> Result<Infallible> {
         let mut backoff = Backoff::new();
         loop {
             match self.fill_backlog(source, &mut backoff).await {
                 Ok(()) => {
-                    self.target.group = Group::Resumed;
+                    self.target.group = WatchGroup::Resumed;
                     self.backlog.await_reader().await;
                 }
                 Err(error) if error.is_unavailable() => backoff.wait().await,
                 Err(error) => return Err(error),
             }
-            source = until_available(|| self.resume()).await?;
+            source = retry_until_available(|| self.resume()).await?;
         }
     }
 
     /// Delivers events until the backlog is full.
-    async fn fill_backlog(&mut self, mut source: Source, backoff: &mut Backoff) -> Result<()> {
+    async fn fill_backlog(&mut self, mut source: RawWatch, backoff: &mut Backoff) -> Result<()> {
         loop {
             let response = source.next().await?;
             *backoff = Backoff::new();
@@ -141,8 +141,8 @@ impl Pump {
 
     /// Reopens the watch. Fails with `Compacted` if a restore has lowered the cluster's revision,
     /// because the watch would skip events.
-    async fn resume(&self) -> Result<Source> {
-        let source = Source::reopen(&self.connection, &self.target, self.next).await?;
+    async fn resume(&self) -> Result<RawWatch> {
+        let source = RawWatch::reopen(&self.connection, &self.target, self.next).await?;
         if source.created < self.reached {
             // The member may only be lagging, so check with a linearizable read.
             let call = |mut clients: Clients| async move {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 
-use crate::messages::{Announcement, Introduction};
+use crate::messages::{Announcement, ClaimantInfo};
 use crate::statefulset::StatefulSet;
 use crate::turns::State;
 use kat_core::replica::{Clock, Identity, Replica};
@@ -21,9 +21,9 @@ use kat_core::replica::{Clock, Identity, Replica};
 /// How long the member that sends a store may send nothing before a timeout. Its disk may be slow.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a repair may make no progress before it loses its turn to other members' repairs.
-const TURN_FOR: Duration = Duration::from_secs(30);
+const STALLED_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The purpose label of the secret that authenticates a member when it fetches a store.
-pub(crate) const STORE: &str = "store";
+pub(crate) const STORE_SECRET_PURPOSE: &str = "store";
 /// How many peer URLs of recent callers a member remembers while it is closed for a repair.
 const CALLERS_MAX: usize = 8;
 
@@ -46,7 +46,7 @@ pub struct Beacon {
     pub statefulset: OnceLock<Arc<StatefulSet>>,
     /// The bootstrap facts and the start time. Set once the member watches for calls from an old
     /// cluster.
-    pub(crate) bootstrapped: OnceLock<(Bootstrapped, Duration)>,
+    pub(crate) bootstrapped: OnceLock<(BootstrapFacts, Duration)>,
     /// The time of the last warning about an old cluster. The lock is held while a caller is
     /// checked; other unknown callers wait, each on its own connection.
     pub(crate) warned: tokio::sync::Mutex<Option<Duration>>,
@@ -67,7 +67,7 @@ pub struct OldCluster {
 
 /// Facts about a member's bootstrap that only the code which started the member knows.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bootstrapped {
+pub struct BootstrapFacts {
     /// Whether this process created the member, instead of opening existing data.
     pub is_first_start: bool,
     /// Whether the operator has chosen a cluster token.
@@ -106,7 +106,9 @@ impl Beacon {
     /// and so loses its turn.
     pub fn state(&self) -> State {
         match *self.state.lock() {
-            (state, since) if state == State::Serving || self.clock.now() - since < TURN_FOR => {
+            (state, since)
+                if state == State::Serving || self.clock.now() - since < STALLED_REPAIR_TIMEOUT =>
+            {
                 state
             }
             _ => State::Damaged,
@@ -154,11 +156,11 @@ impl Beacon {
     }
 
     /// Returns how this process identifies itself to the leader while its member is not open.
-    pub fn introduce(&self) -> Introduction {
+    pub fn introduce(&self) -> ClaimantInfo {
         let number = u64::from_str_radix(&self.secret("claim")[..16], 16);
         let number = number.expect("the hash is hexadecimal");
         let pod_urls = self.statefulset.get().map(|set| set.urls(set.own)).unwrap_or_default();
-        Introduction { number, is_empty: self.is_empty.load(Ordering::Relaxed), pod_urls }
+        ClaimantInfo { number, is_empty: self.is_empty.load(Ordering::Relaxed), pod_urls }
     }
 
     /// Returns the state that a member announces to its peers while it is closed for a repair.
@@ -167,7 +169,7 @@ impl Beacon {
             cluster: cluster.0,
             member: member.0,
             state: self.state(),
-            secret_hash: hash_of_secret(&self.secret(STORE)),
+            secret_hash: hash_of_secret(&self.secret(STORE_SECRET_PURPOSE)),
             ..Announcement::default()
         }
     }
@@ -214,7 +216,7 @@ mod tests {
         assert_eq!(after(3 * SILENCE_MAX), (State::Serving, false));
         beacon.set(State::Fetching);
         assert_eq!(after(Duration::ZERO), (State::Fetching, false));
-        assert_eq!(after(TURN_FOR), (State::Damaged, false));
+        assert_eq!(after(STALLED_REPAIR_TIMEOUT), (State::Damaged, false));
         assert_eq!(after(2 * SILENCE_MAX), (State::Damaged, true));
         beacon.set(State::Waiting);
         assert_eq!(after(Duration::ZERO), (State::Damaged, false));

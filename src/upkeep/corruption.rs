@@ -13,21 +13,21 @@ use crate::hashes::{self, majority, others};
 use crate::host::Host;
 use crate::network::Network;
 use kat_core::replica::Replica;
-use kat_core::store::{Caller, Hashed, Request};
+use kat_core::store::{Caller, KvHash, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::ids::MemberId;
 
 /// The timeout for another member to compute a HashKV checksum.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much longer than this member the others may take for HashKV in the check at startup. It is
 /// short because the cluster may need this member's vote.
-const ANSWER_LATER_BY: Duration = Duration::from_secs(5);
+const STARTUP_HASH_MARGIN: Duration = Duration::from_secs(5);
 
 /// The intervals of the leader's periodic corruption checks. `None` disables a check.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Checks {
+pub struct CheckIntervals {
     /// The interval between comparisons of the whole store's checksum.
     pub stores: Option<Duration>,
     /// The interval between comparisons of the checksums that compactions have computed.
@@ -38,12 +38,17 @@ pub struct Checks {
 type Answer = (MemberId, Option<pb::HashKvResponse>);
 
 /// Compares stores periodically while this member leads.
-pub async fn run(host: &dyn Host, replica: &Replica, network: &dyn Network, checks: Checks) {
+pub async fn run(
+    host: &dyn Host,
+    replica: &Replica,
+    network: &dyn Network,
+    checks: CheckIntervals,
+) {
     let stores = async {
         let Some(every) = checks.stores else { return };
         let mut last = host.clock().now();
         loop {
-            await_turn(host, replica, every, &mut last).await;
+            await_interval_as_leader(host, replica, every, &mut last).await;
             if let Err(why) = compare_stores(host, replica, network).await {
                 tracing::warn!(why, "failed to check hash KV");
             }
@@ -53,7 +58,7 @@ pub async fn run(host: &dyn Host, replica: &Replica, network: &dyn Network, chec
         let Some(every) = checks.compactions else { return };
         let (mut last, mut compared) = (host.clock().now(), 0);
         loop {
-            await_turn(host, replica, every, &mut last).await;
+            await_interval_as_leader(host, replica, every, &mut last).await;
             compare_compactions(replica, network, &mut compared).await;
         }
     };
@@ -61,7 +66,12 @@ pub async fn run(host: &dyn Host, replica: &Replica, network: &dyn Network, chec
 }
 
 /// Sleeps for periods of `every`, until one ends while this member is the leader.
-async fn await_turn(host: &dyn Host, replica: &Replica, every: Duration, last: &mut Duration) {
+async fn await_interval_as_leader(
+    host: &dyn Host,
+    replica: &Replica,
+    every: Duration,
+    last: &mut Duration,
+) {
     loop {
         host.clock().sleep(every.saturating_sub(host.clock().now() - *last)).await;
         *last = host.clock().now();
@@ -85,8 +95,8 @@ pub async fn check_at_start(
     tracing::info!("local-member-id" = own.to_string(), "starting initial corruption check");
     let begin = host.clock().now();
     let hashed = hash(host, replica).await?;
-    let limit = host.clock().now() - begin + ANSWER_LATER_BY;
-    for (member, answer) in ask(replica, network, hashed.revision, limit).await {
+    let limit = host.clock().now() - begin + STARTUP_HASH_MARGIN;
+    for (member, answer) in query_hashes(replica, network, hashed.revision, limit).await {
         if answer.is_some_and(|answer| differs(&hashed, &answer)) {
             let other = member.to_string();
             tracing::warn!(
@@ -101,7 +111,7 @@ pub async fn check_at_start(
 }
 
 /// Returns whether another member has the same compact revision, but a different checksum.
-fn differs(own: &Hashed, answer: &pb::HashKvResponse) -> bool {
+fn differs(own: &KvHash, answer: &pb::HashKvResponse) -> bool {
     own.compact_revision == answer.compact_revision && own.hash != answer.hash
 }
 
@@ -111,7 +121,7 @@ async fn compare_stores(
     network: &dyn Network,
 ) -> Result<(), String> {
     let before = hash(host, replica).await?;
-    let answers = ask(replica, network, before.revision, ANSWER_WITHIN).await;
+    let answers = query_hashes(replica, network, before.revision, HASH_TIMEOUT).await;
     replica.linearize().await.map_err(|why| why.to_string())?;
     let after = hash(host, replica).await?;
     if let Some(member) = suspect(replica.identity().member, &before, &after, &answers) {
@@ -126,8 +136,8 @@ async fn compare_stores(
 /// before and after it queried the others.
 fn suspect(
     leader: MemberId,
-    before: &Hashed,
-    after: &Hashed,
+    before: &KvHash,
+    after: &KvHash,
     answers: &[Answer],
 ) -> Option<MemberId> {
     let is_same_history =
@@ -152,7 +162,7 @@ async fn compare_compactions(replica: &Replica, network: &dyn Network, compared:
     hashes.retain(|hashed| hashed.revision > *compared);
     let count = hashes.len();
     for hashed in hashes.into_iter().rev() {
-        let answers = ask(replica, network, hashed.revision, ANSWER_WITHIN).await;
+        let answers = query_hashes(replica, network, hashed.revision, HASH_TIMEOUT).await;
         match judge(replica.identity().member, &hashed, &answers) {
             Agreement::Equal => *compared = hashed.revision,
             Agreement::Incomplete => continue,
@@ -182,7 +192,7 @@ enum Agreement {
     Corrupt(Vec<MemberId>),
 }
 
-fn judge(leader: MemberId, hashed: &Hashed, answers: &[Answer]) -> Agreement {
+fn judge(leader: MemberId, hashed: &KvHash, answers: &[Answer]) -> Agreement {
     let comparable = |(member, answer): &Answer| {
         let answer = answer.as_ref().filter(|it| it.compact_revision == hashed.compact_revision);
         Some((*member, answer?.hash))
@@ -199,14 +209,14 @@ fn judge(leader: MemberId, hashed: &Hashed, answers: &[Answer]) -> Agreement {
 }
 
 /// Computes the HashKV of this member's store at its current revision.
-async fn hash(host: &dyn Host, replica: &Replica) -> Result<Hashed, String> {
+async fn hash(host: &dyn Host, replica: &Replica) -> Result<KvHash, String> {
     let reader = replica.reader().clone();
     let hashed = host.blocking(move || reader.hash_kv(0)).await;
     hashed.map_err(|why| why.text)?.map_err(|why| why.to_string())
 }
 
 /// Requests HashKV at a revision from all other members. Needs no raft connection to them.
-async fn ask(
+async fn query_hashes(
     replica: &Replica,
     network: &dyn Network,
     revision: i64,
@@ -235,14 +245,18 @@ pub async fn raise_alarm(replica: &Replica, member: MemberId) {
     }
 }
 
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::CheckIntervals as Checks;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const LEADER: MemberId = MemberId(1);
 
-    fn hashed(hash: u32, compact_revision: i64, revision: i64) -> Hashed {
-        Hashed { hash, compact_revision, revision }
+    fn hashed(hash: u32, compact_revision: i64, revision: i64) -> KvHash {
+        KvHash { hash, compact_revision, revision }
     }
 
     /// Builds member `id`'s HashKV response, from the same arguments as [`hashed`].

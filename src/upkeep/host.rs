@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
 use kat_core::engine::Panic;
-use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed};
-use kat_core::store::Mark;
+use kat_core::replica::{Clock, Engines, Identity, Replica, ScrubResult};
+use kat_core::store::ScrubMark;
 use kat_proto::report::Report;
 
 /// The name, help text and value of a Prometheus gauge.
@@ -22,7 +22,7 @@ pub type Gauge = (&'static str, &'static str, i64);
 /// A directory of a member, or a side file: a small JSON file of upkeep state, which earlier
 /// releases ignore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum MemberPath {
     /// The directory with the raft log and the stores.
     Member,
     /// The directory of the raft log.
@@ -69,16 +69,21 @@ pub trait Host: Send + Sync {
     /// Runs work on a thread that may block. A panic of the work is returned as an error.
     async fn run(&self, work: Box<dyn FnOnce() + Send>) -> Result<(), Panic>;
     /// Runs [`Replica::scrub`] at a rate that clients do not notice. `done` counts the bytes read.
-    async fn scrub(&self, replica: Replica, mark: Option<Mark>, done: Arc<AtomicU64>) -> Scrubbed;
+    async fn scrub(
+        &self,
+        replica: Replica,
+        mark: Option<ScrubMark>,
+        done: Arc<AtomicU64>,
+    ) -> ScrubResult;
 
     /// Returns the path of a member's directory or side file.
-    fn path(&self, place: Place) -> PathBuf;
+    fn path(&self, place: MemberPath) -> PathBuf;
     /// Returns whether a member's directory or side file exists.
-    fn exists(&self, place: Place) -> bool;
+    fn exists(&self, place: MemberPath) -> bool;
     /// Reads a side file.
-    fn load(&self, file: Place) -> io::Result<Vec<u8>>;
+    fn load(&self, file: MemberPath) -> io::Result<Vec<u8>>;
     /// Atomically replaces a side file, or removes it if `content` is `None`, and fsyncs.
-    fn save(&self, file: Place, content: Option<&[u8]>) -> Result<(), Report>;
+    fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report>;
 
     /// Checks that the data directory was not replaced since startup, and that no member's files
     /// have appeared in it.
@@ -99,8 +104,8 @@ pub trait Host: Send + Sync {
     /// Moves aside the files of a cluster that was bootstrapped by accident. They are never
     /// deleted.
     fn keep_new_cluster(&self) -> Result<(), Report>;
-    /// Atomically moves a removed member's directory and side files into [`Place::Former`], and
-    /// replaces any earlier contents.
+    /// Atomically moves a removed member's directory and side files into [`MemberPath::Former`],
+    /// and replaces any earlier contents.
     fn keep_removed_member(&self) -> Result<(), Report>;
     /// Creates a learner with an empty log, atomically.
     fn create(&self, identity: Identity) -> Result<(), Report>;
@@ -123,7 +128,7 @@ impl dyn Host + '_ {
     }
 
     /// Parses a side file. One that cannot be read counts as missing.
-    pub(crate) fn read<T: DeserializeOwned>(&self, file: Place) -> Option<T> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, file: MemberPath) -> Option<T> {
         let value = self.load(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         if let Some(error) = value.as_ref().err().filter(|_| self.exists(file)) {
             let path = self.path(file).display().to_string();
@@ -133,7 +138,7 @@ impl dyn Host + '_ {
     }
 
     /// Replaces a side file with `value` as JSON.
-    pub(crate) fn write(&self, file: Place, value: &impl Serialize) -> Result<(), Report> {
+    pub(crate) fn write(&self, file: MemberPath, value: &impl Serialize) -> Result<(), Report> {
         let text = serde_json::to_string_pretty(value).expect("numbers and text are JSON") + "\n";
         self.save(file, Some(text.as_bytes()))
     }

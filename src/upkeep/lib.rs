@@ -81,7 +81,14 @@ pub mod states;
 pub mod succession;
 pub mod turns;
 
-pub use self::beacon::{Beacon, Bootstrapped, OldCluster, SILENCE_MAX, hash_of_secret};
-pub use self::host::{Files, Gauge, Host, Place};
-pub use self::network::{Network, Responder, Unanswered};
-pub use self::statefulset::{FIRST_PODS, Kubernetes, StatefulSet, Unread, Wait};
+pub use self::beacon::{Beacon, BootstrapFacts, OldCluster, SILENCE_MAX, hash_of_secret};
+pub use self::host::{Files, Gauge, Host, MemberPath};
+pub use self::network::{Network, PeerIdentity, QueryError};
+pub use self::statefulset::{FIRST_PODS, Kubernetes, KubernetesError, StatefulSet, WaitReason};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    BootstrapFacts as Bootstrapped, KubernetesError as Unread, MemberPath as Place,
+    PeerIdentity as Responder, QueryError as Unanswered, WaitReason as Wait,
+};

@@ -11,10 +11,10 @@ use kat_proto::ids::ClusterId;
 pub enum Call {
     /// Requests the member's repair state, an [`Announcement`].
     State,
-    /// Requests the process's [`Introduction`], which only a closed member has.
+    /// Requests the process's [`ClaimantInfo`], which only a closed member has.
     Claimant,
     /// Requests a replacement of the sender's member in this cluster. The response is a [`Reply`].
-    Claim(ClusterId, Asked),
+    Claim(ClusterId, ClaimRequest),
 }
 
 /// A member's IDs, repair state and progress, which its peers read to coordinate repairs.
@@ -36,7 +36,7 @@ pub struct Announcement {
 
 /// The request with which a damaged member fetches the store of another member.
 #[derive(Serialize, Deserialize)]
-pub struct Fetch {
+pub struct FetchRequest {
     /// The member ID of the caller.
     pub member: u64,
     pub(crate) secret: String,
@@ -46,7 +46,7 @@ pub struct Fetch {
 /// verify a replacement request.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Introduction {
+pub struct ClaimantInfo {
     /// A random number that distinguishes this process from any other.
     pub(crate) number: u64,
     pub(crate) is_empty: bool,
@@ -58,7 +58,7 @@ pub struct Introduction {
 /// The wire form of a claim: the request for a new member ID from a process without a raft log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Asked {
+pub struct ClaimRequest {
     pub(crate) name: String,
     /// The peer URLs of the sender, if it does not know its old member ID.
     pub peer_urls: Vec<String>,
@@ -66,7 +66,7 @@ pub struct Asked {
     pub(crate) number: u64,
 }
 
-/// The response to a replacement request ([`Asked`]).
+/// The response to a replacement request ([`ClaimRequest`]).
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Reply {
@@ -99,3 +99,7 @@ pub enum Decision {
     /// The member has reached the daily limit of replacements.
     Limit(String),
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{ClaimRequest as Asked, ClaimantInfo as Introduction, FetchRequest as Fetch};

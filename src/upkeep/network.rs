@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::beacon::Beacon;
-use crate::messages::{Call, Fetch};
-use kat_core::replica::repair::Fetched;
-use kat_core::replica::{Clock, Engines, History, Unusable};
+use crate::messages::{Call, FetchRequest};
+use kat_core::replica::repair::FetchedStore;
+use kat_core::replica::{Clock, Engines, History, UnusableMember};
 use kat_proto::etcdserverpb::{HashKvResponse, Member};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The identity and cluster view of the process that answers at a peer URL.
 #[derive(Clone, Debug)]
-pub struct Responder {
+pub struct PeerIdentity {
     /// The process's cluster ID.
     pub cluster: ClusterId,
     /// The process's member ID. Stock etcd does not report it.
@@ -34,7 +34,7 @@ pub struct Responder {
 
 /// The reason why a member has not answered a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Unanswered {
+pub enum QueryError {
     /// The member runs stock etcd, or a release of kat without this query.
     #[error("it runs etcd or an earlier release of kat")]
     Unsupported,
@@ -52,7 +52,7 @@ pub trait Network: Send + Sync {
     /// Tells whether raft has a connection to a member.
     fn is_connected(&self, member: MemberId) -> bool;
     /// Identifies the process at a peer URL. The error is `ResourceBusy` if its member is not open.
-    async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder>;
+    async fn identify(&self, url: &str, limit: Duration) -> io::Result<PeerIdentity>;
     /// Returns whether the process at a peer URL runs kat and has finished any migration, or `None`
     /// if that is unknown.
     async fn is_migrated(&self, url: &str) -> Option<bool>;
@@ -66,7 +66,7 @@ pub trait Network: Send + Sync {
         name: &str,
         arguments: Value,
         limit: Duration,
-    ) -> Result<Value, Unanswered>;
+    ) -> Result<Value, QueryError>;
     /// Returns the HashKV of a member at a revision.
     async fn hash(
         &self,
@@ -78,9 +78,9 @@ pub trait Network: Send + Sync {
     async fn fetch(
         &self,
         url: &str,
-        fetch: Fetch,
+        fetch: FetchRequest,
         into: Engines,
-    ) -> io::Result<Result<Fetched, Unusable>>;
+    ) -> io::Result<Result<FetchedStore, UnusableMember>>;
 }
 
 impl dyn Network + '_ {

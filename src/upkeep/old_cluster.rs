@@ -27,24 +27,24 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
-use crate::beacon::{Bootstrapped, OldCluster};
-use crate::network::{Network, Responder};
-use crate::states::conflict;
+use crate::beacon::{BootstrapFacts, OldCluster};
+use crate::network::{Network, PeerIdentity};
+use crate::states::histories_conflict;
 use kat_core::replica::{History, Replica};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 
 /// The timeout for a caller to list its members. `URLS_MAX` is how many of its URLs are tried.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const URLS_MAX: usize = 4;
 /// The most voters of the caller's cluster that are queried.
 const VOTERS_MAX: usize = 16;
 /// The age at which a new cluster with data counts as established, unless it restarts earlier.
-const YOUNG_FOR: Duration = Duration::from_secs(600);
+const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_secs(600);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// How long a single member waits for calls from an old cluster at its first start, before it
 /// serves clients. Members call every 100 ms.
-const LISTEN_FOR: Duration = Duration::from_millis(150);
+const FIRST_START_WAIT: Duration = Duration::from_millis(150);
 
 /// The member that sent a peer request, as the request's headers describe it.
 pub struct Sender {
@@ -96,15 +96,15 @@ pub(crate) fn is_new_cluster(replica: &Replica) -> bool {
 /// peer port has been up. Returns whether one has called: the member must then serve no client.
 pub async fn is_called(network: &dyn Network, replica: &Replica, served: Duration) -> bool {
     if replica.reader().members().len() == 1 {
-        network.clock().sleep(LISTEN_FOR.saturating_sub(served)).await;
+        network.clock().sleep(FIRST_START_WAIT.saturating_sub(served)).await;
     }
     // Wait until a call that has already arrived is checked.
-    drop(network.clock().timeout(ANSWER_WITHIN, network.beacon().warned.lock()).await);
+    drop(network.clock().timeout(IDENTIFY_TIMEOUT, network.beacon().warned.lock()).await);
     network.beacon().old_cluster.borrow().is_some()
 }
 
 /// Waits until this member's old cluster has called, and returns that cluster.
-pub(crate) async fn called(network: &dyn Network) -> OldCluster {
+pub(crate) async fn await_old_cluster(network: &dyn Network) -> OldCluster {
     let mut found = network.beacon().old_cluster.subscribe();
     let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
     found.expect("the beacon has the sender")
@@ -126,11 +126,11 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
     if beacon.old_cluster.borrow().is_some() {
         return true;
     }
-    let asked = urls.iter().take(URLS_MAX).map(|url| ask_caller(network, replica, id, url));
+    let asked = urls.iter().take(URLS_MAX).map(|url| query_caller(network, replica, id, url));
     let answer = join_all(asked).await.into_iter().flatten().next();
     let Some((old, theirs)) = answer else { return false };
     let now = network.clock().now();
-    let evidence = weigh(replica, &old, start, now - since);
+    let evidence = collect_evidence(replica, &old, start, now - since);
     if evidence.stops(false)
         || evidence.stops(true) && has_majority(network, replica, &old, &theirs).await
     {
@@ -157,7 +157,7 @@ async fn has_majority(
 ) -> bool {
     let answers = async |voter: &Member| {
         let urls = voter.peer_ur_ls.iter().take(URLS_MAX);
-        let asked = urls.map(|url| network.identify(url, ANSWER_WITHIN));
+        let asked = urls.map(|url| network.identify(url, IDENTIFY_TIMEOUT));
         join_all(asked).await.into_iter().flatten().any(|it| {
             let is_old = it.cluster.0 == old.cluster && !it.members.is_empty();
             is_old && is_foreign(replica, Some(it.cluster), it.history)
@@ -177,23 +177,28 @@ async fn has_majority(
 }
 
 /// Queries a caller at its peer URL. Returns its cluster and member list, if that has this member.
-async fn ask_caller(
+async fn query_caller(
     network: &dyn Network,
     replica: &Replica,
     id: MemberId,
     url: &str,
 ) -> Option<(OldCluster, Vec<Member>)> {
-    let Responder { cluster, members: theirs, .. } =
-        network.identify(url, ANSWER_WITHIN).await.ok()?;
+    let PeerIdentity { cluster, members: theirs, .. } =
+        network.identify(url, IDENTIFY_TIMEOUT).await.ok()?;
     let own = replica.identity().member.0;
     let own = replica.reader().members().into_iter().find(|member| member.id == own)?;
-    let member = listed(&own, &theirs).filter(|_| theirs.iter().any(|it| it.id == id.0))?;
+    let member = find_own_id(&own, &theirs).filter(|_| theirs.iter().any(|it| it.id == id.0))?;
     let others = theirs.iter().filter(|other| other.id != member);
     let peer_urls = others.flat_map(|other| other.peer_ur_ls.clone()).collect();
     Some((OldCluster { cluster: cluster.0, member, peer_urls }, theirs))
 }
 
-fn weigh(replica: &Replica, old: &OldCluster, start: Bootstrapped, age: Duration) -> Evidence {
+fn collect_evidence(
+    replica: &Replica,
+    old: &OldCluster,
+    start: BootstrapFacts,
+    age: Duration,
+) -> Evidence {
     let (own, status, reader) = (replica.identity(), replica.status(), replica.reader());
     // After a restart, the log may have writes that the store has not yet applied.
     let knows_all = start.is_first_start || status.last <= status.applied;
@@ -203,7 +208,7 @@ fn weigh(replica: &Replica, old: &OldCluster, start: Bootstrapped, age: Duration
         has_same_flags: old.cluster == own.cluster.0,
         has_bare_flags: reader.members().len() == 1 && !has_new_token,
         is_unused: knows_all && reader.revision() <= 1 && reader.users().is_empty(),
-        is_young: start.is_first_start && age < YOUNG_FOR,
+        is_young: start.is_first_start && age < NEW_CLUSTER_AGE_MAX,
     }
 }
 
@@ -213,13 +218,13 @@ fn is_foreign(replica: &Replica, cluster: Option<ClusterId>, history: Option<His
     // Only a lone member knows without a comparison that its cluster has no other member.
     let is_alone = || replica.reader().members().len() == 1;
     cluster.is_some_and(|cluster| cluster != replica.identity().cluster)
-        || conflict(replica.history(), history)
+        || histories_conflict(replica.history(), history)
         || both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0) && is_alone()
 }
 
 /// Returns this member's ID in another cluster's member list, if it has served there, or is a
 /// learner that replaces such a member.
-fn listed(own: &Member, theirs: &[Member]) -> Option<u64> {
+fn find_own_id(own: &Member, theirs: &[Member]) -> Option<u64> {
     let is_own = |member: &&Member| {
         member.peer_ur_ls.iter().any(|url| own.peer_ur_ls.contains(url))
             && (member.name == own.name || member.id == own.id)
@@ -254,7 +259,7 @@ mod tests {
             client_ur_ls: has_served.then(|| url.to_owned()).into_iter().collect(),
             is_learner: false,
         };
-        let find = |theirs| listed(&member(1, "a", "http://a:1", false), &[theirs]);
+        let find = |theirs| find_own_id(&member(1, "a", "http://a:1", false), &[theirs]);
         assert_eq!(find(member(7, "a", "http://a:1", true)), Some(7));
         assert_eq!(find(member(1, "renamed", "http://a:1", true)), Some(1));
         assert_eq!(find(member(7, "b", "http://a:1", true)), None, "its address was reused");

@@ -13,10 +13,10 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
-use crate::messages::{Asked, Call, Decision, Introduction, Reply};
+use crate::messages::{Call, ClaimRequest, ClaimantInfo, Decision, Reply};
 use crate::network::Network;
 use crate::sizing;
-use crate::states::{Surveyed, survey};
+use crate::states::{PeerReport, survey};
 use crate::succession::{self, Claim, Cluster, Denial, Step, decide, find};
 use crate::turns::State::Older;
 use kat_core::replica::{Identity, Replica};
@@ -25,15 +25,16 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The timeout for the process at a peer URL to answer. A silent process counts as gone.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader's timeout for one replacement request. The sender waits a little longer, and retries.
-const DECIDE_WITHIN: Duration = Duration::from_secs(10);
+const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a healthy follower is given to apply the entries that the leader has applied.
-pub(crate) const LAG: Duration = Duration::from_millis(250);
+pub(crate) const FOLLOWER_LAG_MAX: Duration = Duration::from_millis(250);
 
 const NO_LEADER: &str = "the other members have no raft leader";
-const OLDER: &str = "the raft leader runs stock etcd, or a release of kat that replaces no member";
+const LEADER_TOO_OLD: &str =
+    "the raft leader runs stock etcd, or a release of kat that replaces no member";
 
 impl From<Denial> for Decision {
     fn from(denial: Denial) -> Decision {
@@ -63,19 +64,21 @@ pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Opti
 pub(crate) fn check_replaceable(
     network: &dyn Network,
     replica: &Replica,
-    others: &[Surveyed],
+    others: &[PeerReport],
 ) -> Result<(), String> {
     let leader = replica.status().leader;
     if others.iter().any(|it| Some(it.peer.id) == leader && it.peer.state == Older) {
-        return Err(OLDER.to_owned());
+        return Err(LEADER_TOO_OLD.to_owned());
     }
     let claim =
         Claim { name: String::new(), peer_urls: Vec::new(), old: Some(replica.identity().member) };
-    view(network, replica, &[], &[], |it| find(&claim, it).map(drop).map_err(|why| why.to_string()))
+    with_cluster_view(network, replica, &[], &[], |it| {
+        find(&claim, it).map(drop).map_err(|why| why.to_string())
+    })
 }
 
-async fn claimants_at(network: &dyn Network, urls: &[String]) -> Vec<Introduction> {
-    let asked = urls.iter().map(|url| network.call(url, Call::Claimant, ANSWER_WITHIN));
+async fn claimants_at(network: &dyn Network, urls: &[String]) -> Vec<ClaimantInfo> {
+    let asked = urls.iter().map(|url| network.call(url, Call::Claimant, PROBE_TIMEOUT));
     join_all(asked).await.into_iter().flatten().flatten().collect()
 }
 
@@ -91,7 +94,7 @@ pub(crate) async fn claim(
     // A leader of 0.3.0 would move a member with a known id to these URLs.
     let peer_urls = if old.is_some() { Vec::new() } else { peer_urls };
     let number = network.beacon().introduce().number;
-    let asked = Asked { name, peer_urls, old: old.map(|id| id.0), number };
+    let asked = ClaimRequest { name, peer_urls, old: old.map(|id| id.0), number };
     let mut replies: FuturesUnordered<_> =
         urls.iter().map(|url| claim_through(network, url, cluster, &asked)).collect();
     let (mut of_follower, mut failures, mut has_older) = (None, Vec::new(), false);
@@ -112,7 +115,7 @@ pub(crate) async fn claim(
     }
     failures.sort_unstable();
     of_follower.unwrap_or_else(|| match has_older {
-        true => Decision::Denied(OLDER.to_owned()),
+        true => Decision::Denied(LEADER_TOO_OLD.to_owned()),
         false => Decision::NoMajority(format!("no member can decide: {}", failures.join("; "))),
     })
 }
@@ -123,21 +126,21 @@ async fn claim_through(
     network: &dyn Network,
     url: &str,
     cluster: Option<ClusterId>,
-    asked: &Asked,
+    asked: &ClaimRequest,
 ) -> Result<Option<Reply>, String> {
     let failed = |why| format!("{url}: {why}");
     let cluster = match cluster {
         Some(cluster) => cluster,
-        None => network.identify(url, ANSWER_WITHIN).await.map_err(failed)?.cluster,
+        None => network.identify(url, PROBE_TIMEOUT).await.map_err(failed)?.cluster,
     };
-    let (call, limit) = (Call::Claim(cluster, asked.clone()), DECIDE_WITHIN + ANSWER_WITHIN);
+    let (call, limit) = (Call::Claim(cluster, asked.clone()), DECISION_TIMEOUT + PROBE_TIMEOUT);
     let reply = network.call(url, call.clone(), limit).await.map_err(failed)?;
     let Some(Reply::Follower(_, Some(leader))) = &reply else {
         return Ok(reply);
     };
     let of_leader = network.call(leader, call, limit).await;
     Ok(match of_leader {
-        Ok(None) => Some(Reply::Leader(Decision::Denied(OLDER.to_owned()))),
+        Ok(None) => Some(Reply::Leader(Decision::Denied(LEADER_TOO_OLD.to_owned()))),
         Ok(of_leader) => of_leader,
         Err(_) => reply,
     })
@@ -147,21 +150,23 @@ async fn claim_through(
 pub async fn answer(
     network: &dyn Network,
     replica: &Replica,
-    Asked { name, peer_urls, old, number }: Asked,
+    ClaimRequest { name, peer_urls, old, number }: ClaimRequest,
     leader: Option<String>,
 ) -> Reply {
     let claim = Claim { name, peer_urls, old: old.map(MemberId) };
     let (cluster, no_leader) =
         (replica.identity().cluster.0, Decision::NoMajority(NO_LEADER.to_owned()));
     if replica.status().is_leader {
-        let judging = Box::pin(judge(network, replica, claim, number));
-        return Reply::Leader(match network.clock().timeout(DECIDE_WITHIN, judging).await {
+        let judging = Box::pin(replace_as_leader(network, replica, claim, number));
+        return Reply::Leader(match network.clock().timeout(DECISION_TIMEOUT, judging).await {
             Some(Ok(member)) => Decision::Admitted { cluster, member },
             Some(Err(decision)) => decision,
             None => no_leader,
         });
     }
-    let decision = match view(network, replica, &[], &[], |it| find(&claim, it).map(drop)) {
+    let decision = match with_cluster_view(network, replica, &[], &[], |it| {
+        find(&claim, it).map(drop)
+    }) {
         // A leader would add an unknown pod.
         Err(Denial::Unknown) if network.beacon().statefulset.get().is_some() => no_leader,
         // A new learner has no member list yet.
@@ -172,7 +177,7 @@ pub async fn answer(
 }
 
 /// Runs the steps of a replacement as the raft leader, and returns the new member ID.
-async fn judge(
+async fn replace_as_leader(
     network: &dyn Network,
     replica: &Replica,
     claim: Claim,
@@ -194,20 +199,24 @@ async fn judge(
             }
             None => {}
         }
-        let old = view(network, replica, &[], &matched, |cluster| find(&claim, cluster).cloned())?;
+        let old = with_cluster_view(network, replica, &[], &matched, |cluster| {
+            find(&claim, cluster).cloned()
+        })?;
         let old_id = MemberId(old.id);
         let claimants = claimants_at(network, &old.peer_ur_ls).await;
         let is_listed_url = claimants.iter().any(|it| it.number == number);
         let ids = matched.iter().map(|(id, _)| *id);
         let mut answering: Vec<_> =
             ids.filter(|id| *id == own || network.is_connected(*id)).collect();
-        let found = old.peer_ur_ls.iter().map(|url| network.identify(url, ANSWER_WITHIN));
+        let found = old.peer_ur_ls.iter().map(|url| network.identify(url, PROBE_TIMEOUT));
         answering.extend(join_all(found).await.into_iter().filter_map(|found| match found {
             Ok(responder) => responder.member.filter(|_| responder.cluster == cluster),
             // A member that is starting, or repairing its store, does not report its ID.
             Err(why) => (why.kind() == ResourceBusy && !is_listed_url).then_some(old_id),
         }));
-        let step = view(network, replica, &answering, &matched, |cluster| decide(&claim, cluster))?;
+        let step = with_cluster_view(network, replica, &answering, &matched, |cluster| {
+            decide(&claim, cluster)
+        })?;
         if !is_listed_url {
             let text = format!(
                 "the raft leader does not reach this process at {}, the peer URL of the \
@@ -243,7 +252,9 @@ async fn admit_pod(
     let Some((set, pod)) = set.and_then(|set| Some((set, set.pod_at(&claim.peer_urls)?))) else {
         return Ok(None);
     };
-    let step = view(network, replica, &[], matched, |cluster| sizing::admit(set, pod, cluster));
+    let step = with_cluster_view(network, replica, &[], matched, |cluster| {
+        sizing::admit(set, pod, cluster)
+    });
     if step.is_some() {
         let urls = set.urls(pod);
         if claimants_at(network, &urls).await.iter().all(|it| it.number != number) {
@@ -273,7 +284,7 @@ pub async fn check_stores(
 ) -> Result<(), Denial> {
     let (has_finding, applied) = (replica.has_finding(), replica.status().applied);
     if has_finding {
-        network.clock().sleep(LAG).await;
+        network.clock().sleep(FOLLOWER_LAG_MAX).await;
     }
     let others = replica.reader().members().into_iter().filter(|member| member.id != needy.0);
     let urls: Vec<_> = others.flat_map(|member| member.peer_ur_ls).collect();
@@ -293,7 +304,7 @@ pub async fn check_stores(
 }
 
 /// Calls a function with the cluster as this member sees it now.
-fn view<T>(
+fn with_cluster_view<T>(
     network: &dyn Network,
     replica: &Replica,
     answering: &[MemberId],

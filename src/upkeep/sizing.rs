@@ -8,7 +8,7 @@
 //!   after the last one.
 //! - A member that is not a pod is never changed.
 
-use crate::statefulset::{StatefulSet, Wait};
+use crate::statefulset::{StatefulSet, WaitReason};
 use crate::succession::{Cluster, Step};
 use kat_core::store::Request;
 use kat_proto::etcdserverpb::Member;
@@ -74,7 +74,7 @@ impl View<'_> {
     ///
     /// # Errors
     /// A removal or a promotion is due, but is not safe now.
-    pub fn decide(&self) -> Result<Option<Change>, Wait> {
+    pub fn decide(&self) -> Result<Option<Change>, WaitReason> {
         if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
         }
@@ -89,7 +89,7 @@ impl View<'_> {
         let order = |it: &&Member| (!self.is_healthy(it), self.set.pod_at(&it.peer_ur_ls));
         let Some(next) = surplus.max_by_key(order) else {
             let reason = "a learner gets its vote only with a second one, which has not caught up";
-            let wait = Wait::new(reason, "start the other pods, or set the size to 2");
+            let wait = WaitReason::new(reason, "start the other pods, or set the size to 2");
             return if ready.is_empty() { Ok(None) } else { Err(wait) };
         };
         self.check_quorum(|member| !self.is_surplus(member))?;
@@ -105,7 +105,7 @@ impl View<'_> {
     ///
     /// # Errors
     /// They cannot. The reason names the smallest replica count that suffices.
-    pub fn check_size(&self) -> Result<(), Wait> {
+    pub fn check_size(&self) -> Result<(), WaitReason> {
         let voters = self.voters().count();
         let mut pods: Vec<_> = self.voters().map(|it| self.set.pod_at(&it.peer_ur_ls)).collect();
         pods.sort_unstable();
@@ -121,8 +121,9 @@ impl View<'_> {
             needed + 1,
             self.size
         );
-        let hint = format!("{}; scale down when those pods are ready", self.set.scale(*last));
-        Err(Wait::new(reason, hint))
+        let hint =
+            format!("{}; scale down when those pods are ready", self.set.scale_command(*last));
+        Err(WaitReason::new(reason, hint))
     }
 
     /// Returns whether the replica count excludes the pod of any voter.
@@ -131,7 +132,7 @@ impl View<'_> {
     }
 
     /// Checks that a majority of the voters that `remains` selects is healthy.
-    fn check_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), Wait> {
+    fn check_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), WaitReason> {
         let (healthy, others): (Vec<_>, Vec<_>) =
             self.voters().filter(remains).partition(|member| self.is_healthy(member));
         if others.len() < healthy.len() {
@@ -143,8 +144,11 @@ impl View<'_> {
             _ => format!("the voters that remain are no quorum without {}", names.join(", ")),
         };
         let last = self.voters().filter_map(|member| self.set.pod_at(&member.peer_ur_ls)).max();
-        let hint = format!("if that lasts: {}", self.set.scale(last.unwrap_or_default()));
-        Err(Wait::new(format!("no voter is removed for the size of {}: {why}", self.size), hint))
+        let hint = format!("if that lasts: {}", self.set.scale_command(last.unwrap_or_default()));
+        Err(WaitReason::new(
+            format!("no voter is removed for the size of {}: {why}", self.size),
+            hint,
+        ))
     }
 
     fn voters(&self) -> impl Iterator<Item = &Member> {

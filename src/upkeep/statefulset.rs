@@ -22,15 +22,15 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 #[async_trait]
 pub trait Kubernetes: Send + Sync {
     /// Returns `replicas` of the StatefulSet.
-    async fn replicas(&self) -> Result<usize, Unread>;
+    async fn replicas(&self) -> Result<usize, KubernetesError>;
     /// Returns the name of a pod's PersistentVolumeClaim, if that is bound to a volume.
-    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread>;
+    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, KubernetesError>;
 }
 
 /// The reason why a call to Kubernetes' API has failed. Such a failure never changes the
 /// membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unread {
+pub enum KubernetesError {
     /// The API does not answer, or refuses with the HTTP status that starts the text. This may be
     /// temporary.
     #[error("{0}")]
@@ -42,7 +42,7 @@ pub enum Unread {
 
 /// The reason why a pod's start or a scaling step has to wait, with advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wait {
+pub struct WaitReason {
     /// The reason for the wait, for the operator.
     pub reason: String,
     /// The advice for the operator.
@@ -59,28 +59,28 @@ pub struct StatefulSet {
     patterns: Vec<(String, String)>,
     api: Arc<dyn Kubernetes>,
     /// The current reason for waiting, and the time at which it was logged.
-    wait: Mutex<Option<(Wait, Duration)>>,
+    wait: Mutex<Option<(WaitReason, Duration)>>,
 }
 
-impl Wait {
+impl WaitReason {
     /// Returns a wait with this reason and advice.
-    pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> Wait {
-        Wait { reason: reason.into(), hint: hint.into() }
+    pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> WaitReason {
+        WaitReason { reason: reason.into(), hint: hint.into() }
     }
 }
 
-impl Unread {
+impl KubernetesError {
     /// Tells whether the API has refused the pod's account, as it does after `helm uninstall`.
     pub(crate) fn is_denial(&self) -> bool {
-        matches!(self, Unread::Silent(why) if why.starts_with("401") || why.starts_with("403"))
+        matches!(self, Self::Silent(why) if why.starts_with("401") || why.starts_with("403"))
     }
 }
 
-impl From<Unread> for Wait {
-    fn from(why: Unread) -> Wait {
+impl From<KubernetesError> for WaitReason {
+    fn from(why: KubernetesError) -> WaitReason {
         let hint = "no member is added or removed meanwhile: do not scale down. Check the pod's \
                     service account, its Role, and its access to Kubernetes' API";
-        Wait::new(format!("cannot read the StatefulSet: {why}"), hint)
+        WaitReason::new(format!("cannot read the StatefulSet: {why}"), hint)
     }
 }
 
@@ -140,7 +140,7 @@ impl StatefulSet {
     ///
     /// # Errors
     /// The cluster lists another URL. A rollout must then not go on to change the other pods.
-    pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), Wait> {
+    pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), WaitReason> {
         let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
         let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
         let Some(listed) = listed.filter(is_other) else { return Ok(()) };
@@ -152,7 +152,7 @@ impl StatefulSet {
              this while the cluster has a quorum, with --user and the flags for TLS if clients \
              need them: kubectl exec {pod} -- etcdctl member update {own} --peer-urls={urls}"
         );
-        Err(Wait::new(reason, hint))
+        Err(WaitReason::new(reason, hint))
     }
 
     /// Returns this pod's member ID, if an operator has added it as the second voter and it has
@@ -167,7 +167,7 @@ impl StatefulSet {
     ///
     /// # Errors
     /// Kubernetes' API does not return the replica count.
-    pub async fn size(&self) -> Result<usize, Unread> {
+    pub async fn size(&self) -> Result<usize, KubernetesError> {
         Ok(self.api.replicas().await?.min(PODS_MAX))
     }
 
@@ -175,18 +175,19 @@ impl StatefulSet {
     ///
     /// # Errors
     /// The replica count excludes the pod, or is unknown.
-    pub async fn size_with(&self, pod: usize) -> Result<usize, Wait> {
+    pub async fn size_with(&self, pod: usize) -> Result<usize, WaitReason> {
         let size = self.size().await?;
         let hint = match pod < PODS_MAX {
             true => "Kubernetes ends such a pod".to_owned(),
             false => format!("a cluster has at most {PODS_MAX} members: scale down"),
         };
-        let surplus = Wait::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
+        let surplus =
+            WaitReason::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
         if pod < size { Ok(size) } else { Err(surplus) }
     }
 
     /// Checks that no pod with an ordinal of `size` or more has left a volume, which may hold data.
-    pub(crate) async fn check_no_volume_above(&self, size: usize) -> Result<(), Wait> {
+    pub(crate) async fn check_no_volume_above(&self, size: usize) -> Result<(), WaitReason> {
         for pod in (size..PODS_MAX).rev() {
             let Some(claim) = self.api.bound_claim(pod).await? else { continue };
             let reason = format!(
@@ -194,33 +195,36 @@ impl StatefulSet {
                  of {}, and has {size}",
                 pod + 1
             );
-            let hint = format!("{}; to begin without that data, delete the claim", self.scale(pod));
-            return Err(Wait::new(reason, hint));
+            let hint = format!(
+                "{}; to begin without that data, delete the claim",
+                self.scale_command(pod)
+            );
+            return Err(WaitReason::new(reason, hint));
         }
         Ok(())
     }
 
     /// Returns the `kubectl` command that scales the StatefulSet to include the ordinal `pod`.
-    pub(crate) fn scale(&self, pod: usize) -> String {
+    pub(crate) fn scale_command(&self, pod: usize) -> String {
         format!("kubectl scale statefulset/{} --replicas {}", self.name, pod + 1)
     }
 
     /// Sets or clears the reason for waiting. Logs a new reason at once, and repeats it each
     /// minute.
-    pub fn report(&self, clock: &dyn Clock, wait: Option<Wait>) {
+    pub fn report(&self, clock: &dyn Clock, wait: Option<WaitReason>) {
         let (mut last, now) = (self.wait.lock(), clock.now());
         if last.as_ref().is_some_and(|(it, at)| Some(it) == wait.as_ref() && now - *at < LOG_EVERY)
         {
             return;
         }
-        if let Some(Wait { reason, hint }) = &wait {
+        if let Some(WaitReason { reason, hint }) = &wait {
             tracing::warn!(event = "resize_waits", hint, "{reason}");
         }
         *last = wait.map(|wait| (wait, now));
     }
 
     /// Returns the current reason for waiting, if any.
-    pub fn wait(&self) -> Option<Wait> {
+    pub fn wait(&self) -> Option<WaitReason> {
         self.wait.lock().clone().map(|(wait, _)| wait)
     }
 }

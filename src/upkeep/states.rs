@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::beacon::hash_of_secret;
-use crate::messages::{Announcement, Call, Fetch};
+use crate::messages::{Announcement, Call, FetchRequest};
 use crate::network::Network;
 use crate::turns::{Peer, State};
 use kat_core::replica::{History, Identity, Replica};
@@ -20,11 +20,11 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The timeout for another member to report its repair state.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Another member's answer to a query for its repair state.
 #[derive(Clone, Debug)]
-pub(crate) struct Surveyed {
+pub(crate) struct PeerReport {
     /// The member's ID, repair state, applied index and leader.
     pub(crate) peer: Peer,
     /// The peer URL at which the member answered.
@@ -39,7 +39,7 @@ pub(crate) struct Surveyed {
 
 /// The reason why a member does not send its store.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub enum Withheld {
+pub enum TransferRefusal {
     /// The caller is not the member that it claims to be.
     #[error("the caller does not answer at the peer URL of that member")]
     Stranger,
@@ -65,9 +65,9 @@ pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
 pub async fn admit(
     network: &dyn Network,
     replica: &Replica,
-    fetch: &Fetch,
+    fetch: &FetchRequest,
     urls: &[String],
-) -> Result<OwnedSemaphorePermit, Withheld> {
+) -> Result<OwnedSemaphorePermit, TransferRefusal> {
     let expected = (replica.identity().cluster.0, fetch.member, hash_of_secret(&fetch.secret));
     for url in urls {
         let Ok(Some(theirs)) = announcement(network, url).await else { continue };
@@ -76,9 +76,9 @@ pub async fn admit(
         }
         let is_fit = network.beacon().announce(replica).state == State::Serving;
         let turn = network.beacon().transfers.clone().try_acquire_owned();
-        return turn.ok().filter(|_| is_fit).ok_or(Withheld::Unfit);
+        return turn.ok().filter(|_| is_fit).ok_or(TransferRefusal::Unfit);
     }
-    Err(Withheld::Stranger)
+    Err(TransferRefusal::Stranger)
 }
 
 /// Queries the members at these peer URLs for their repair states. Omits this member, and members
@@ -88,7 +88,7 @@ pub(crate) async fn survey(
     own: Identity,
     history: Option<History>,
     urls: &[String],
-) -> Vec<Surveyed> {
+) -> Vec<PeerReport> {
     let answers = join_all(urls.iter().map(|url| state_at(network, own, history, url))).await;
     let mut found: Vec<_> = answers.into_iter().flatten().collect();
     found.sort_by_key(|surveyed| surveyed.peer.id);
@@ -101,9 +101,9 @@ async fn state_at(
     own: Identity,
     own_history: Option<History>,
     url: &str,
-) -> Option<Surveyed> {
+) -> Option<PeerReport> {
     let announced = announcement(network, url).await.ok()?;
-    let responder = match network.identify(url, ANSWER_WITHIN).await {
+    let responder = match network.identify(url, STATE_QUERY_TIMEOUT).await {
         Err(why) if why.kind() == io::ErrorKind::ResourceBusy => None,
         responder => Some(responder.ok()?),
     };
@@ -125,12 +125,13 @@ async fn state_at(
     let peer = Peer { id, state, applied: LogIndex(applied), leader };
     let history = history.map(|[revision, checksum, run]| History { revision, checksum, run });
     let members = responder.map(|it| it.members).unwrap_or_default();
-    let is_peer = cluster == own.cluster.0 && id != own.member && !conflict(own_history, history);
-    is_peer.then(|| Surveyed { peer, url: url.to_owned(), members, store_bytes, links })
+    let is_peer =
+        cluster == own.cluster.0 && id != own.member && !histories_conflict(own_history, history);
+    is_peer.then(|| PeerReport { peer, url: url.to_owned(), members, store_bytes, links })
 }
 
 /// Tells whether two histories are known, and differ.
-pub(crate) fn conflict(own: Option<History>, theirs: Option<History>) -> bool {
+pub(crate) fn histories_conflict(own: Option<History>, theirs: Option<History>) -> bool {
     own.zip(theirs).is_some_and(|(own, theirs)| own.conflicts_with(theirs))
 }
 
@@ -155,5 +156,9 @@ pub(crate) async fn store_bytes(
 
 /// Fetches the announcement at a peer URL. Returns `None` if that process does not support repairs.
 async fn announcement(network: &dyn Network, url: &str) -> io::Result<Option<Announcement>> {
-    network.call(url, Call::State, ANSWER_WITHIN).await
+    network.call(url, Call::State, STATE_QUERY_TIMEOUT).await
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::TransferRefusal as Withheld;

@@ -24,11 +24,11 @@ use kat_proto::kat::log::{MemberAdd, MemberRemove};
 /// The number of low bits in a successor's ID that hold the minute of the replacement, and one bit
 /// for whether it will vote. The other bits are a hash of the predecessor's ID.
 const STAMP_BITS: u32 = 24;
-const MINUTES: u64 = 1 << (STAMP_BITS - 1);
+const STAMP_MINUTES: u64 = 1 << (STAMP_BITS - 1);
 const MINUTES_PER_DAY: u64 = 24 * 60;
 
 /// The most replacements of one member in a day. A disk that needs more is failing.
-const DAILY_MAX: usize = 2;
+const DAILY_REPLACEMENTS_MAX: usize = 2;
 
 /// A request to be replaced under a new ID, from a member that has lost its raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,7 +189,9 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
     if !old.is_learner && cluster.voters().count() < 3 {
         return Err(Denial::TooFewVoters);
     }
-    if !cluster.is_unused(old) && cluster.replacements_today(MemberId(old.id)) >= DAILY_MAX {
+    if !cluster.is_unused(old)
+        && cluster.replacements_today(MemberId(old.id)) >= DAILY_REPLACEMENTS_MAX
+    {
         return Err(Denial::Limit);
     }
     Ok(old)
@@ -254,25 +256,27 @@ impl<'a> Cluster<'a> {
     }
 
     fn minute(&self) -> u64 {
-        self.now.as_secs() / 60 % MINUTES
+        self.now.as_secs() / 60 % STAMP_MINUTES
     }
 
-    /// Counts the replacements in the last 24 hours that led to the member `id`, up to `DAILY_MAX`.
+    /// Counts the replacements in the last 24 hours that led to the member `id`, up to
+    /// `DAILY_REPLACEMENTS_MAX`.
     fn replacements_today(&self, id: MemberId) -> usize {
         let is_recent = |id: &MemberId| {
-            let age = self.minute().wrapping_sub(id.0 >> 1) % MINUTES;
+            let age = self.minute().wrapping_sub(id.0 >> 1) % STAMP_MINUTES;
             // The clock of an earlier leader may be ahead.
-            age.min(MINUTES - age) < MINUTES_PER_DAY
+            age.min(STAMP_MINUTES - age) < MINUTES_PER_DAY
         };
         let earlier = |id: &MemberId| predecessor(*id, self.removed).filter(|_| is_recent(id));
-        std::iter::successors(earlier(&id), earlier).take(DAILY_MAX).count()
+        std::iter::successors(earlier(&id), earlier).take(DAILY_REPLACEMENTS_MAX).count()
     }
 
     fn new_id(&self, old: &Member) -> MemberId {
         let votes = !old.is_learner || is_to_vote(MemberId(old.id), self.removed);
         let high = hash(MemberId(old.id)) << STAMP_BITS | u64::from(votes);
         // An operator may have removed an earlier successor in this minute.
-        let minutes = (0..MINUTES).map(|back| self.minute().wrapping_sub(back) % MINUTES);
+        let minutes =
+            (0..STAMP_MINUTES).map(|back| self.minute().wrapping_sub(back) % STAMP_MINUTES);
         let mut ids = minutes.map(|minute| MemberId(high | minute << 1));
         ids.find(|id| !self.removed.contains(id)).expect("fewer members were removed")
     }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
-use crate::storage::Skip;
+use crate::storage::SkipAhead;
 
 /// The object count at which a listing is rejected as endless. Ten years of changes are fewer.
 const OBJECTS_MAX: usize = 64 << 20;
@@ -20,7 +20,7 @@ const EMPTY_PAGES_MAX: usize = 10_000;
 const PAGE_KEYS: usize = 1000;
 
 /// Where the next page of a listing starts.
-pub(super) enum Start {
+pub(super) enum PageStart {
     First,
     Token(String),
     /// Starts after this key, with `start-after`.
@@ -73,15 +73,15 @@ impl Page {
 /// has `enough` objects.
 pub(super) fn list(
     (url, prefix): (&str, &str),
-    fetch: impl Fn(Start) -> Result<Page>,
-    skip: &mut Skip<'_>,
+    fetch: impl Fn(PageStart) -> Result<Page>,
+    skip: &mut SkipAhead<'_>,
     enough: usize,
 ) -> Result<Vec<Entry>> {
-    let (mut entries, mut start, mut reached) = (Vec::new(), Start::First, String::new());
+    let (mut entries, mut start, mut reached) = (Vec::new(), PageStart::First, String::new());
     let (mut tokens, mut last_keys) = (BTreeSet::new(), BTreeSet::new());
     let (mut objects, mut empty_pages, mut is_ordered) = (0, 0, true);
     while objects < OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
-        let has_skipped = matches!(start, Start::After(_));
+        let has_skipped = matches!(start, PageStart::After(_));
         let page = fetch(start)?;
         let keys = || page.contents.iter().map(|object| &object.key);
         is_ordered &= keys().is_sorted() && keys().next().is_none_or(|first| reached <= *first);
@@ -113,9 +113,9 @@ pub(super) fn list(
         let target = target.filter(|target| is_ordered && reached < *target);
         reached = target.clone().unwrap_or(reached);
         start = match (token, target) {
-            (Some(_), Some(target)) => Start::After(target),
-            (Some(token), None) => Start::Token(token),
-            (None, _) if last.is_some() => Start::Marker(reached.clone()),
+            (Some(_), Some(target)) => PageStart::After(target),
+            (Some(token), None) => PageStart::Token(token),
+            (None, _) if last.is_some() => PageStart::Marker(reached.clone()),
             (None, _) => return Err(truncated(url, "gives no way to continue")),
         };
     }

@@ -15,7 +15,7 @@ const CHECK_TLS: &str = "install ca-certificates, or set AWS_CA_BUNDLE to a file
 
 /// Substrings of the error codes with which S3, STS and credential agents request a retry, whatever
 /// the HTTP status is.
-const TRANSIENT: [&str; 12] = [
+const TRANSIENT_ERROR_CODES: [&str; 12] = [
     "SlowDown",
     "Throttl",
     "TooManyRequests",
@@ -100,12 +100,12 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
 }
 
 fn is_transient(code: &str) -> bool {
-    TRANSIENT.iter().any(|part| code.contains(part))
+    TRANSIENT_ERROR_CODES.iter().any(|part| code.contains(part))
 }
 
 /// Returns whether a 4xx response may be temporary. A proxy sends one without an error code, and
 /// STS also calls a token invalid while it cannot fetch the keys of the token's issuer.
-pub(super) fn is_doubtful(response: &Response<Bytes>) -> bool {
+pub(super) fn may_be_transient(response: &Response<Bytes>) -> bool {
     let text = String::from_utf8_lossy(response.body());
     response.status().is_client_error()
         && ![407, 408, 416, 429].contains(&response.status().as_u16())

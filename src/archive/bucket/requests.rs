@@ -41,7 +41,7 @@ use super::refusals;
 use crate::error::{Error, Fault, Result};
 use crate::names::Name;
 use crate::storage::Role;
-use kat_wire::net::outside::{Failure, Outside};
+use kat_wire::net::outside::{ExternalClient, Failure};
 
 /// The base timeout of a request: the longest time without progress.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,14 +55,14 @@ const COMPLETION_TIMEOUTS: u32 = 14;
 /// the timeout.
 const READER_TIMEOUTS: (u32, u32) = (12, 12);
 const WRITER_TIMEOUTS: (u32, u32) = (3, 6);
-/// The most timed-out attempts of a writer's request. `BROKEN_MAX` limits the attempts that lose
-/// their connection or are refused.
-const TIMED_OUT_MAX: u32 = 3;
-const BROKEN_MAX: u32 = 5;
+/// The most timed-out attempts of a writer's request. `BROKEN_ATTEMPTS_MAX` limits the attempts
+/// that lose their connection or are refused.
+const TIMED_OUT_ATTEMPTS_MAX: u32 = 3;
+const BROKEN_ATTEMPTS_MAX: u32 = 5;
 
 #[derive(Clone)]
 pub(super) struct Http {
-    pub(super) outside: Arc<Outside>,
+    pub(super) outside: Arc<ExternalClient>,
     /// [`TIMEOUT`], except in tests. All other times derive from it.
     pub(super) timeout: Duration,
     pub(super) role: Role,
@@ -86,7 +86,7 @@ pub(super) struct Signer {
 pub(super) struct Marker(pub(super) String);
 
 impl Http {
-    pub(super) fn new(outside: Outside, role: Role, timeout: Duration) -> Http {
+    pub(super) fn new(outside: ExternalClient, role: Role, timeout: Duration) -> Http {
         Http {
             outside: Arc::new(outside),
             timeout,
@@ -98,7 +98,7 @@ impl Http {
 
     async fn exchange(&self, request: HttpRequest) -> Result<Response<Bytes>> {
         let request = complete(request, self.signer.is_some()).await.map_err(invalid)?;
-        let mut response = self.repeat(&request).await?;
+        let mut response = self.send_with_retries(&request).await?;
         if is_listing(&request) {
             let page = Page::parse(response.body())?;
             response.extensions_mut().insert(page);
@@ -111,7 +111,7 @@ impl Http {
         Ok(response)
     }
 
-    async fn repeat(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
+    async fn send_with_retries(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
         let drain = u32::try_from(request.body().len() / DRAIN_BYTES_PER_TIMEOUT);
         let timeouts = match request.method() == Method::POST && !request.body().is_empty() {
             true => COMPLETION_TIMEOUTS,
@@ -133,7 +133,7 @@ impl Http {
             let (error, asked, is_doubtful) = match sent.await {
                 Ok(response) => match refusal(request, &response) {
                     Some(error) => {
-                        (error, retry_after(&response), refusals::is_doubtful(&response))
+                        (error, retry_after(&response), refusals::may_be_transient(&response))
                     }
                     None => {
                         *self.last_success.lock() = Some(began.elapsed());
@@ -153,9 +153,9 @@ impl Http {
             let left = (self.timeout * retry).saturating_sub(spent);
             let has_attempts = match self.role {
                 Role::Reader => {
-                    broken < BROKEN_MAX || last_success.is_some() || spent < self.timeout
+                    broken < BROKEN_ATTEMPTS_MAX || last_success.is_some() || spent < self.timeout
                 }
-                Role::Writer => broken < BROKEN_MAX && timed_out < TIMED_OUT_MAX,
+                Role::Writer => broken < BROKEN_ATTEMPTS_MAX && timed_out < TIMED_OUT_ATTEMPTS_MAX,
             };
             let may_pass = error.fault == Fault::Unreachable || is_doubtful;
             if !may_pass || left.is_zero() || !has_attempts {

@@ -18,21 +18,21 @@ use object_store::{MultipartUpload, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::listing::{self, Page, Start};
+use super::listing::{self, Page, PageStart};
 use super::refusals;
 use super::requests::{Http, Marker, Signer, TIMEOUT};
 use crate::credentials::{builder, local_services, variable};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
-use crate::storage::{Role, Skip, Storage, Upload};
-use kat_wire::net::outside::Outside;
+use crate::storage::{Role, SkipAhead, Storage, Upload};
+use kat_wire::net::outside::ExternalClient;
 use kat_wire::net::proxy::Proxies;
 
 /// The part size of a multipart upload. S3 allows 10,000 parts, so a base may have 160 GB.
 const PART_BYTES: usize = 16 << 20;
 /// How many byte ranges of a large object are downloaded in parallel, each of `RANGE_BYTES`.
-const RANGES: usize = 4;
+const PARALLEL_RANGES: usize = 4;
 const RANGE_BYTES: u64 = 4 << 20;
 
 pub(crate) struct Bucket {
@@ -54,12 +54,13 @@ impl Bucket {
     ) -> Result<Bucket> {
         let builder = builder(credentials)?;
         let proxies = Proxies::new(variable, &local_services(&builder));
-        let outside = Outside::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
+        let outside =
+            ExternalClient::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
         let http = Http::new(outside, role, TIMEOUT);
-        Bucket::over(http, builder, (name, prefix), stop)
+        Bucket::with_http(http, builder, (name, prefix), stop)
     }
 
-    pub(super) fn over(
+    pub(super) fn with_http(
         http: Http,
         builder: AmazonS3Builder,
         (name, prefix): (&str, &str),
@@ -115,18 +116,18 @@ impl Bucket {
         error
     }
 
-    fn list_until(&self, enough: usize, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+    fn list_until(&self, enough: usize, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
         let fetch = |start| self.wait("list", self.page(start));
         listing::list((&self.url, &self.prefix), fetch, skip, enough)
     }
 
-    async fn page(&self, start: Start) -> object_store::Result<Page> {
+    async fn page(&self, start: PageStart) -> object_store::Result<Page> {
         let mut options = PaginatedListOptions::default();
         match start {
-            Start::First => {}
-            Start::Token(token) => options.page_token = Some(token),
-            Start::After(key) => options.offset = Some(key),
-            Start::Marker(key) => {
+            PageStart::First => {}
+            PageStart::Token(token) => options.page_token = Some(token),
+            PageStart::After(key) => options.offset = Some(key),
+            PageStart::Marker(key) => {
                 options.offset = Some(key.clone());
                 options.extensions.insert(Marker(key));
             }
@@ -158,7 +159,7 @@ impl Drop for Bucket {
 }
 
 impl Storage for Bucket {
-    fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+    fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
         self.list_until(usize::MAX, skip)
     }
 
@@ -184,7 +185,7 @@ impl Storage for Bucket {
 
     fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>> {
         let path = self.path(name);
-        Ok(Box::new(Parts { bucket: self, path, part: Vec::new(), upload: None, bytes: 0 }))
+        Ok(Box::new(ObjectUpload { bucket: self, path, part: Vec::new(), upload: None, bytes: 0 }))
     }
 
     fn delete(&self, names: &[Name]) -> Result<()> {
@@ -215,7 +216,7 @@ impl Read for Download<'_> {
                 self.left.start = self.left.end.min(start + RANGE_BYTES);
                 (self.path.clone(), start..self.left.start)
             };
-            let ranges = (0..RANGES).map(next).collect();
+            let ranges = (0..PARALLEL_RANGES).map(next).collect();
             self.chunks = self.bucket.read_ranges(ranges)?.into();
         }
         self.chunks.front_mut().map_or(Ok(0), |chunk| chunk.reader().read(buffer))
@@ -223,7 +224,7 @@ impl Read for Download<'_> {
 }
 
 /// The upload of one object, which becomes a multipart upload once it exceeds `PART_BYTES`.
-struct Parts<'a> {
+struct ObjectUpload<'a> {
     bucket: &'a Bucket,
     path: Path,
     part: Vec<u8>,
@@ -231,7 +232,7 @@ struct Parts<'a> {
     bytes: u64,
 }
 
-impl Parts<'_> {
+impl ObjectUpload<'_> {
     fn send_part(&mut self) -> Result<()> {
         let (bucket, part) = (self.bucket, std::mem::take(&mut self.part));
         let upload = match &mut self.upload {
@@ -242,7 +243,7 @@ impl Parts<'_> {
     }
 }
 
-impl Write for Parts<'_> {
+impl Write for ObjectUpload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Some servers need parts of one size.
         if self.part.len() == PART_BYTES {
@@ -259,7 +260,7 @@ impl Write for Parts<'_> {
     }
 }
 
-impl Upload for Parts<'_> {
+impl Upload for ObjectUpload<'_> {
     fn finish(mut self: Box<Self>) -> Result<u64> {
         let bucket = self.bucket;
         if self.upload.is_none() {
@@ -276,7 +277,7 @@ impl Upload for Parts<'_> {
     }
 }
 
-impl Drop for Parts<'_> {
+impl Drop for ObjectUpload<'_> {
     fn drop(&mut self) {
         if let (Some(upload), Some(runtime)) = (&mut self.upload, &self.bucket.runtime) {
             // Abort even after a stop. If that fails, a bucket lifecycle rule removes the parts.

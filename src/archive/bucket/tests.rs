@@ -13,7 +13,7 @@ use super::requests::Http;
 use crate::error::{Fault, Result};
 use crate::names::{Entry, Name};
 use crate::storage::{Role, Storage as _};
-use kat_wire::net::outside::Outside;
+use kat_wire::net::outside::ExternalClient;
 use kat_wire::net::proxy::Proxies;
 
 const TIMELINE: &str = "0001-0000000000000ca7-00000000";
@@ -24,8 +24,8 @@ const SHORT: Duration = Duration::from_millis(500);
 type Fields = BTreeMap<String, String>;
 
 fn open(builder: AmazonS3Builder, role: Role, timeout: Duration) -> Bucket {
-    let http = Http::new(Outside::new(None, Proxies::new(|_| None, &[])), role, timeout);
-    Bucket::over(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
+    let http = Http::new(ExternalClient::new(None, Proxies::new(|_| None, &[])), role, timeout);
+    Bucket::with_http(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
 }
 
 fn bucket_at(address: &str, role: Role, timeout: Duration) -> Bucket {

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::site::Site;
 use crate::names::Kind;
-use crate::verify::{Expected, against};
+use crate::verify::{ExpectedState, against};
 use crate::{Archive, Fault, Key, Moment, Settings, fuzz, new_key};
 
 /// An archive with two bases, and three objects of changes after the second.
@@ -122,7 +122,7 @@ fn a_replaced_key_ends_the_offer_of_older_states_until_it_is_back() {
     fs::write(&path, format!("{new}{old}")).unwrap();
     assert_eq!(site.restore(Some(Moment::Revision(3))).unwrap().keys[&b"/a"[..]].0, b"2");
     let (reader, timeline) = (site.replica.reader(), site.timeline().name);
-    let expected = Expected { reader, before: &reader.cut(), timeline: &timeline, revision };
+    let expected = ExpectedState { reader, before: &reader.cut(), timeline: &timeline, revision };
     against(&site.archive, &expected, &site.scratch(), true).unwrap();
     assert_eq!(site.timeline().summary().spans[0].from_revision, 1);
 }
@@ -135,7 +135,8 @@ fn the_wrong_key_of_one_member_marks_nothing() {
     let mut archive = site.archive.clone();
     archive.settings.key = Key::File(path);
     let (reader, timeline, revision) = (site.replica.reader(), site.timeline(), site.revision());
-    let expected = Expected { reader, before: &reader.cut(), timeline: &timeline.name, revision };
+    let expected =
+        ExpectedState { reader, before: &reader.cut(), timeline: &timeline.name, revision };
     assert_eq!(against(&archive, &expected, &site.scratch(), true).unwrap_err().fault, Fault::Key);
     assert_eq!(site.timeline().summary(), timeline.summary());
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::site::{Site, instant};
-use crate::verify::{Expected, against};
+use crate::verify::{ExpectedState, against};
 use crate::{Fault, Moment, Writer};
 use kat_core::store::{AccountChange, Request};
 use kat_proto::etcdserverpb as pb;
@@ -160,7 +160,8 @@ fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
     twin.put("/a", "2");
     let verify = |site: &Site| {
         let (reader, timeline) = (site.replica.reader(), site.timeline().name);
-        let expected = Expected { reader, before: &reader.cut(), timeline: &timeline, revision: 2 };
+        let expected =
+            ExpectedState { reader, before: &reader.cut(), timeline: &timeline, revision: 2 };
         against(&site.archive, &expected, &site.scratch(), true)
     };
     assert_eq!(verify(&site).map(|it| (it.restored.keys, it.restored.leases)), Ok((1, 1)));

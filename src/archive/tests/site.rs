@@ -13,10 +13,10 @@ use crate::error::Result;
 use crate::names::{Entry, Kind};
 use crate::verify::leases_and_accounts;
 use crate::{
-    Archive, Listed, Moment, Open, Past, Scratch, Settings, Timeline, Wanted, Writer, new_key,
-    now_millis, restore,
+    Archive, ArchiveListing, HistoryReader, ListArchive, Moment, RestoreTarget, Scratch, Settings,
+    Timeline, Writer, new_key, now_millis, restore,
 };
-use kat_core::replica::{NoPeers, Replica, Running, found_in_memory, start_in_memory};
+use kat_core::replica::{NoPeers, Replica, RunningMember, found_in_memory, start_in_memory};
 use kat_core::store::{Caller, Reply, Request, examine_snapshot};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::MemberId;
@@ -29,7 +29,7 @@ pub(super) struct Site {
     pub(super) archive: Archive,
     pub(super) replica: Replica,
     pub(super) folder: Arc<TempDir>,
-    running: Option<Running>,
+    running: Option<RunningMember>,
 }
 
 /// The content of a restored snapshot.
@@ -44,7 +44,7 @@ pub(super) struct Snapshot {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        self.running.take().into_iter().for_each(Running::stop);
+        self.running.take().into_iter().for_each(RunningMember::stop);
     }
 }
 
@@ -159,17 +159,26 @@ impl Site {
         self.archive.timelines().unwrap().pop().unwrap()
     }
 
-    pub(super) fn past(&self) -> Past {
+    pub(super) fn past(&self) -> HistoryReader {
         let archive = self.archive.clone();
         let open = move |reach, _| {
             let others = archive.list(reach)?;
-            Ok(Listed { archive: archive.clone(), own: others.last().unwrap().clone(), others })
+            Ok(ArchiveListing {
+                archive: archive.clone(),
+                own: others.last().unwrap().clone(),
+                others,
+            })
         };
         self.past_with(Some(Box::new(open)))
     }
 
-    pub(super) fn past_with(&self, open: Option<Open>) -> Past {
-        Past::new(Some(self.replica.clone()), open, self.scratch(), CancellationToken::new())
+    pub(super) fn past_with(&self, open: Option<ListArchive>) -> HistoryReader {
+        HistoryReader::new(
+            Some(self.replica.clone()),
+            open,
+            self.scratch(),
+            CancellationToken::new(),
+        )
     }
 
     pub(super) fn files(&self, kind: Kind) -> Vec<PathBuf> {
@@ -179,7 +188,7 @@ impl Site {
 
     pub(super) fn restore(&self, moment: Option<Moment>) -> Result<Snapshot> {
         let all = self.archive.timelines()?;
-        let point = Wanted { moment, timeline: None }.find(&self.archive, &all)?;
+        let point = RestoreTarget { moment, timeline: None }.find(&self.archive, &all)?;
         let file: File = tempfile::tempfile_in(self.folder.path()).unwrap();
         restore(&self.archive, &all, point, &self.scratch(), &mut &file)?;
         assert!(kat_core::store::verify_snapshot(&file).unwrap());

@@ -6,7 +6,7 @@ use super::site::{Site, instant};
 use crate::lineage::{self, Relation};
 use crate::names::{Kind, Name};
 use crate::undo::{Target, plan};
-use crate::{Fault, Moment, Timeline, Wanted, new_key};
+use crate::{Fault, Moment, RestoreTarget, Timeline, new_key};
 use kat_proto::kat::archive::Lineage;
 
 /// A member with the ids and the run of another one, as on a copy of its disk.
@@ -90,7 +90,7 @@ fn a_copy_that_writes_to_the_same_timeline_is_noticed_and_never_mixed_in() {
     }
     let all = site.archive.timelines().unwrap();
     assert!(all[0].summary().spans.iter().all(|span| span.to_revision < 5));
-    assert!(all.len() == 3 && Wanted::default().find(&site.archive, &all).is_err());
+    assert!(all.len() == 3 && RestoreTarget::default().find(&site.archive, &all).is_err());
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_restore_says_that_the_cluster_was_further() {
     fs::remove_file(site.files(Kind::Changes).pop().unwrap()).unwrap();
     site.writer.survey(true).unwrap();
     let all = site.archive.timelines().unwrap();
-    let point = Wanted::default().find(&site.archive, &all).unwrap();
+    let point = RestoreTarget::default().find(&site.archive, &all).unwrap();
     assert_eq!((point.revision, point.lost_until), (4, Some(5)));
 }
 

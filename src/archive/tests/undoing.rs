@@ -8,7 +8,7 @@ use super::site::{Site, instant};
 use crate::error::Result;
 use crate::history::{Arguments, history};
 use crate::undo::{Outcome, Plan, Target, plan, txn};
-use crate::{Fault, Moment, Past, Reach};
+use crate::{Fault, HistoryReader, ListingDepth, Moment};
 use kat_core::store::{Reply, Request};
 
 /// Carries out an undo; `meanwhile` runs between the plan and the txns.
@@ -381,7 +381,7 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
         limit: 9,
         ..Default::default()
     };
-    let shown = |past: &Past, arguments: &Arguments| {
+    let shown = |past: &HistoryReader, arguments: &Arguments| {
         let rows = history(past, arguments).unwrap().rows.into_iter();
         Vec::from_iter(
             rows.map(|it| format!("{} {} {}", it.change, it.by, it.diffs[0].lines.join("|"))),
@@ -393,7 +393,9 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
         "delete /app/, 2 keys alice -1|-3",
     ];
     assert_eq!(shown(&site.past(), &arguments), expected);
-    let alone = Past::of_archive(site.archive.clone(), (None, Reach::All), site.scratch()).unwrap();
+    let alone =
+        HistoryReader::of_archive(site.archive.clone(), (None, ListingDepth::All), site.scratch())
+            .unwrap();
     assert_eq!(shown(&alone, &arguments), expected[..1]);
     assert_eq!(shown(&site.past_with(None), &arguments), expected[1..]);
     assert_eq!(

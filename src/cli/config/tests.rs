@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{ConfigArgs, Output, changes_text, output};
 use crate::global::Format;
-use kat_server::config::{Change, Changes, ConfigSource, EXAMPLE, Effect, Inputs};
+use kat_server::config::{Change, ChangeTiming, Changes, ConfigSource, EXAMPLE, Inputs};
 
 #[derive(Parser)]
 struct Line {
@@ -98,9 +98,9 @@ fn a_field_without_a_value_is_usage() {
 #[test]
 fn each_change_says_when_it_takes_effect() {
     let (field, from, to) = ("storeProfile".to_owned(), json!("default"), json!("wan"));
-    let refused = kat_server::config::Refused { field: "a".to_owned(), why: "b".to_owned() };
+    let refused = kat_server::config::RefusedChange { field: "a".to_owned(), why: "b".to_owned() };
     let changes = Changes {
-        changed: vec![Change { field, from, to, effect: Effect::Restart }],
+        changed: vec![Change { field, from, to, effect: ChangeTiming::Restart }],
         refused: vec![refused],
     };
     let text = changes_text(&changes, false);

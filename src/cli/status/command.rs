@@ -11,11 +11,11 @@ use unicode_width::UnicodeWidthStr as _;
 use super::wrap;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::env;
-use crate::global::{Format, Global, block_on, print};
+use crate::global::{Format, GlobalArgs, block_on, print};
 use crate::table::table;
 use kat_node::{
-    Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Setup, Status, StoppedStatus, Verdict,
-    at_endpoints, direct_fixes, verdict,
+    ClusterSetup, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status, StoppedStatus,
+    Verdict, at_endpoints, direct_fixes, verdict,
 };
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind};
@@ -35,10 +35,10 @@ different clusters).
 ";
 
 /// The exit code if the node does not run.
-const STOPPED: u8 = 3;
+const EXIT_STOPPED: u8 = 3;
 /// The exit codes of `--check`.
-const DEGRADED: u8 = 20;
-const CRITICAL: u8 = 21;
+const EXIT_DEGRADED: u8 = 20;
+const EXIT_CRITICAL: u8 = 21;
 
 /// The table cell for a value that this node does not know.
 const UNKNOWN: &str = "unknown";
@@ -65,7 +65,7 @@ pub(crate) struct StatusArgs {
 }
 
 /// Prints the status, and returns the exit code.
-pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failure> {
+pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
     let found = match args.endpoints.remote(global)? {
         None => block_on(verdict::<Verdict>(global.inputs()))?.map_err(with_endpoints_hint)?,
         Some(remote) => match block_on(at_endpoints(&remote))? {
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
                 let json =
                     json!({"health": Health::Critical, "hasQuorum": false, "summary": summary});
                 print(if global.format() == Format::Json { json.to_string() } else { summary });
-                return Ok(ExitCode::from(CRITICAL));
+                return Ok(ExitCode::from(EXIT_CRITICAL));
             }
             verdict => Ok(verdict?),
         },
@@ -84,13 +84,13 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
     let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
     let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
-        Err(status) => (stopped(&status), json!(Status::Stopped(status)), STOPPED),
+        Err(status) => (stopped(&status), json!(Status::Stopped(status)), EXIT_STOPPED),
         Ok(mut verdict) => {
             let of_node = |all| env::variables(all, global).ok();
             direct_fixes(&mut verdict, &args.endpoints.credentials(), &of_node);
             let exit = match verdict.health {
-                Health::Degraded if args.check => DEGRADED,
-                Health::Critical if args.check => CRITICAL,
+                Health::Degraded if args.check => EXIT_DEGRADED,
+                Health::Critical if args.check => EXIT_CRITICAL,
                 _ => 0,
             };
             let mut json = json!(verdict);
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
 }
 
 fn cluster(status: &Verdict, width: usize) -> String {
-    let (mut text, has_nodes) = (String::new(), status.setup == Setup::Nodes);
+    let (mut text, has_nodes) = (String::new(), status.setup == ClusterSetup::Nodes);
     let title = match has_nodes {
         true => title(&status.cluster, &status.uid),
         false => format!("Cluster  {}", status.cluster),

@@ -7,14 +7,14 @@ use serde::Serialize;
 use crate::table::{self, GAP, WIDTH_MAX, shorten};
 use kat_proto::units::size;
 use kat_server::log::printable;
-use kat_server::member::status::Asked;
-use kat_server::member::top::{By, Row, Top};
+use kat_server::member::status::PingResponse;
+use kat_server::member::top::{LoadGrouping, Row, Top};
 
 /// The table cell for a value that does not exist.
 const NONE: &str = "-";
 
 /// The headings of the columns that a narrow table drops, in the order in which they are dropped.
-const OPTIONAL: [&str; 12] = [
+const COLUMN_DROP_ORDER: [&str; 12] = [
     "MEMBERS",
     "CREATED/s",
     "p99",
@@ -50,10 +50,10 @@ pub(super) const WORK: Column = figure("WORK", |row| row.work_percent, percent);
 
 /// The load of the cluster, and the member that has collected it.
 #[derive(Serialize)]
-pub(super) struct Answer {
+pub(super) struct TopAnswer {
     #[serde(flatten)]
     pub(super) top: Top,
-    pub(super) asked: Asked,
+    pub(super) asked: PingResponse,
 }
 
 /// A column of the table.
@@ -69,7 +69,7 @@ enum Content {
     Figure(fn(&Row) -> f64, fn(f64) -> String),
 }
 
-impl Answer {
+impl TopAnswer {
     /// Returns the table, followed by its source and its notes.
     pub(super) fn text(&self, width: Option<usize>) -> String {
         let table = table(self.top.by, &Vec::from_iter(&self.top.rows), &WORK, width);
@@ -120,17 +120,22 @@ impl Column {
 }
 
 /// Returns the columns of a view.
-pub(super) fn of(by: By) -> &'static [Column] {
+pub(super) fn of(by: LoadGrouping) -> &'static [Column] {
     match by {
-        By::Prefix => &[PREFIX, OP, CALLS, IN, OUT, P99, WORK, CLIENT],
-        By::Key => &[KEY, OP, CALLS, IN, OUT, P99, WORK, CLIENT],
-        By::Client => &[CLIENT, PORT, MEMBERS, CALLS, IN, OUT, P99, WORK, MOSTLY],
-        By::Watch => &[WATCH, EVENTS, OUT, CREATED, WORK, CLIENT],
+        LoadGrouping::Prefix => &[PREFIX, OP, CALLS, IN, OUT, P99, WORK, CLIENT],
+        LoadGrouping::Key => &[KEY, OP, CALLS, IN, OUT, P99, WORK, CLIENT],
+        LoadGrouping::Client => &[CLIENT, PORT, MEMBERS, CALLS, IN, OUT, P99, WORK, MOSTLY],
+        LoadGrouping::Watch => &[WATCH, EVENTS, OUT, CREATED, WORK, CLIENT],
     }
 }
 
 /// Formats the table to fit `width`. The first column and the sort column are never dropped.
-pub(super) fn table(by: By, rows: &[&Row], order: &Column, width: Option<usize>) -> String {
+pub(super) fn table(
+    by: LoadGrouping,
+    rows: &[&Row],
+    order: &Column,
+    width: Option<usize>,
+) -> String {
     let mut columns: Vec<_> = of(by).iter().map(|column| (column, column.cells(rows))).collect();
     if let Some(width) = width {
         fit(&mut columns, [of(by)[0].heading, order.heading], width);
@@ -149,7 +154,7 @@ fn fit(columns: &mut Vec<(&Column, Vec<String>)>, kept: [&str; 2], width: usize)
     let excess = |widths: &[usize]| {
         (widths.iter().sum::<usize>() + GAP * (widths.len() - 1)).saturating_sub(width)
     };
-    for heading in OPTIONAL.into_iter().filter(|heading| !kept.contains(heading)) {
+    for heading in COLUMN_DROP_ORDER.into_iter().filter(|heading| !kept.contains(heading)) {
         if excess(&widths(columns, 0)) > 0 {
             columns.retain(|(column, _)| column.heading != heading);
         }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use tokio::task::JoinSet;
 
-use super::columns::Answer;
+use super::columns::TopAnswer;
 use super::screen::{KEYS, Mode, Screen, VIEWS};
 use super::terminal::{self, Terminal};
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, Global, block_on};
-use kat_node::admin::Target;
+use crate::global::{Format, GlobalArgs, block_on};
+use kat_node::admin::QueryTarget;
 use kat_server::errors::{Failure, Report};
 use kat_server::member::top::{Arguments, MEMBER_TIMEOUT};
 
@@ -25,7 +25,7 @@ that all calls have caused; the last seconds count most.
 ";
 
 /// The time between two queries, and the longest wait before a signal or an answer is handled.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const QUERY_EVERY: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long the member that merges the table may take, besides waiting for the other members.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -52,7 +52,7 @@ pub(crate) struct TopArgs {
 }
 
 /// Prints the table once, or shows it until the operator quits.
-pub(crate) fn run(args: &TopArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(args: &TopArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let view = VIEWS.iter().position(|(_, name)| *name == args.by).expect("clap has checked it");
     let target = args.endpoints.target(global)?;
     let width = io::stdout().is_terminal().then(|| terminal::size().0);
@@ -71,15 +71,15 @@ pub(crate) fn run(args: &TopArgs, global: &Global) -> Result<(), Failure> {
     })?
 }
 
-async fn ask(target: Target, view: usize, limit: Option<usize>) -> Result<Answer, Failure> {
+async fn ask(target: QueryTarget, view: usize, limit: Option<usize>) -> Result<TopAnswer, Failure> {
     let arguments = Arguments { by: VIEWS[view].0, limit };
     let (top, asked) = target.ask_named("top", &arguments, MEMBER_TIMEOUT + MERGE_TIMEOUT).await?;
-    Ok(Answer { top, asked })
+    Ok(TopAnswer { top, asked })
 }
 
 /// Runs the interactive view: handles keys on this thread, while queries run on the runtime. A
 /// query error is shown in place of the table and is not fatal, as the member may be restarting.
-fn interact(mut screen: Screen, target: &Target, limit: Option<usize>) -> io::Result<()> {
+fn interact(mut screen: Screen, target: &QueryTarget, limit: Option<usize>) -> io::Result<()> {
     let mut terminal = Terminal::open()?;
     let (mut query, mut asked_at, mut drawn) = (JoinSet::new(), Instant::now(), None);
     let start = Instant::now();
@@ -96,12 +96,12 @@ fn interact(mut screen: Screen, target: &Target, limit: Option<usize>) -> io::Re
             (screen.answer, drawn) = (Some(answer.map_err(|failure| failure.to_string())), None);
         }
         let is_due =
-            screen.answer.is_none() || !screen.is_paused && ASK_EVERY <= asked_at.elapsed();
+            screen.answer.is_none() || !screen.is_paused && QUERY_EVERY <= asked_at.elapsed();
         if is_due && query.is_empty() {
             query.spawn(ask(target.clone(), screen.view, limit));
             asked_at = Instant::now();
         }
-        screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + ASK_EVERY < asked_at.elapsed();
+        screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + QUERY_EVERY < asked_at.elapsed();
         // Redrawing every second also repairs the screen after a suspend, or after other output.
         let frame @ ((width, height), _) = (terminal::size(), start.elapsed().as_secs());
         if drawn.replace(frame) != Some(frame) {

@@ -2,12 +2,12 @@
 
 use termina::event::{KeyCode, KeyEvent, Modifiers};
 
-use super::columns::{self, Answer, Column, WORK};
+use super::columns::{self, Column, TopAnswer, WORK};
 use super::terminal::Line;
 use crate::status::wrap;
 use crate::table::shorten;
 use kat_server::log::printable;
-use kat_server::member::top::{By, Row};
+use kat_server::member::top::{LoadGrouping, Row};
 
 pub(super) const KEYS: &str = "Keys:
   q, F10, Ctrl-C         quit
@@ -22,8 +22,12 @@ pub(super) const KEYS: &str = "Keys:
 const HINTS: &str = "q quit  Tab view  / filter  s sort  p pause  ? help";
 
 /// The views, with their names for `--by`.
-pub(super) const VIEWS: [(By, &str); 4] =
-    [(By::Prefix, "prefix"), (By::Client, "client"), (By::Key, "key"), (By::Watch, "watch")];
+pub(super) const VIEWS: [(LoadGrouping, &str); 4] = [
+    (LoadGrouping::Prefix, "prefix"),
+    (LoadGrouping::Client, "client"),
+    (LoadGrouping::Key, "key"),
+    (LoadGrouping::Watch, "watch"),
+];
 
 /// The state of the interactive view.
 #[derive(Default)]
@@ -31,7 +35,7 @@ pub(super) struct Screen {
     /// The current view, as an index into [`VIEWS`].
     pub(super) view: usize,
     /// The last answer for this view, or its error.
-    pub(super) answer: Option<Result<Answer, String>>,
+    pub(super) answer: Option<Result<TopAnswer, String>>,
     /// Whether the next answer is overdue.
     pub(super) is_late: bool,
     pub(super) is_paused: bool,
@@ -56,7 +60,7 @@ pub(super) enum Mode {
 }
 
 impl Screen {
-    pub(super) fn new(view: usize, answer: Answer) -> Screen {
+    pub(super) fn new(view: usize, answer: TopAnswer) -> Screen {
         Screen { view, answer: Some(Ok(answer)), ..Screen::default() }
     }
 
@@ -126,7 +130,7 @@ impl Screen {
         }
     }
 
-    fn table(&mut self, answer: &Answer, width: usize, height: usize) -> Vec<Line> {
+    fn table(&mut self, answer: &TopAnswer, width: usize, height: usize) -> Vec<Line> {
         let order = self.order();
         let mut rows: Vec<_> = answer.top.rows.iter().filter(|row| self.matches(row)).collect();
         rows.sort_by(|first, second| order.value(second).total_cmp(&order.value(first)));

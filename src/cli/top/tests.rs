@@ -1,10 +1,10 @@
 //! Tests the table and the screen without a terminal; `tests/wire/terminal.rs` uses a real one.
 
-use super::columns::Answer;
+use super::columns::TopAnswer;
 use super::screen::{Mode, Screen, VIEWS};
 use crate::table::width;
-use kat_server::member::status::Asked;
-use kat_server::member::top::{Missing, Row, Top};
+use kat_server::member::status::PingResponse;
+use kat_server::member::top::{MissingMember, Row, Top};
 
 fn pods() -> Row {
     Row {
@@ -22,11 +22,15 @@ fn pods() -> Row {
     }
 }
 
-fn answer(rows: Vec<Row>) -> Answer {
-    let missing = vec![Missing { member: "c\x1b".to_owned(), reason: "it is down".to_owned() }];
+fn answer(rows: Vec<Row>) -> TopAnswer {
+    let missing =
+        vec![MissingMember { member: "c\x1b".to_owned(), reason: "it is down".to_owned() }];
     let members = vec!["a".to_owned(), "b".to_owned()];
     let top = Top { seconds: 60.0, estimate: true, members, missing, rows, ..Top::default() };
-    Answer { top, asked: Asked { name: "a".to_owned(), is_current: true, ..Asked::default() } }
+    TopAnswer {
+        top,
+        asked: PingResponse { name: "a".to_owned(), is_current: true, ..PingResponse::default() },
+    }
 }
 
 /// A screen of 50 rows. Later rows have less work and more calls.

@@ -1,4 +1,4 @@
-//! [`join`]: merges consecutive append messages to the same member into one message.
+//! [`merge_appends`]: merges consecutive append messages to the same member into one message.
 //!
 //! raft sends an append to every member after each proposal, and after each acknowledgement that
 //! advances the commit index. Every append costs the follower a write and an acknowledgement. One
@@ -10,12 +10,12 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// Merges consecutive appends to the same member, up to `bytes_max` bytes of entries per message.
 /// All other messages keep their order.
-pub(super) fn join(messages: Vec<Message>, bytes_max: u64) -> Vec<Message> {
+pub(super) fn merge_appends(messages: Vec<Message>, bytes_max: u64) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for message in messages {
         let last = joined.iter_mut().rfind(|last| last.to == message.to && is_append(last));
         match last.filter(|last| follows(last, &message)) {
-            Some(last) if bytes(last) + bytes(&message) <= bytes_max => {
+            Some(last) if entry_bytes(last) + entry_bytes(&message) <= bytes_max => {
                 last.entries.extend(message.entries);
                 last.commit = message.commit;
             }
@@ -38,7 +38,7 @@ fn follows(last: &Message, message: &Message) -> bool {
         && message.commit >= last.commit
 }
 
-fn bytes(message: &Message) -> u64 {
+fn entry_bytes(message: &Message) -> u64 {
     message.entries.iter().map(|entry| entry.data.len() as u64).sum()
 }
 
@@ -74,7 +74,7 @@ mod tests {
             append(8, 12, 1, 11),
         ];
         let joined = vec![append(7, 10, 3, 10), append(8, 10, 3, 11), other];
-        assert_eq!(join(messages, 3), joined);
+        assert_eq!(merge_appends(messages, 3), joined);
     }
 
     #[test]
@@ -82,7 +82,7 @@ mod tests {
         let later_term = Message { term: 3, ..append(7, 12, 1, 9) };
         for second in [append(7, 11, 1, 9), append(7, 13, 1, 9), append(7, 12, 2, 9), later_term] {
             let messages = vec![append(7, 10, 2, 9), second];
-            assert_eq!(join(messages.clone(), 3), messages);
+            assert_eq!(merge_appends(messages.clone(), 3), messages);
         }
     }
 }

@@ -32,16 +32,16 @@ pub enum Change {
 
 /// raft's `ConfChangeV2`, without the fields that kat never uses.
 #[derive(Message)]
-struct Changes {
+struct RaftConfChange {
     #[prost(int32, tag = "1")]
     transition: i32,
     #[prost(message, repeated, tag = "2")]
-    changes: Vec<Single>,
+    changes: Vec<RaftConfChangeSingle>,
 }
 
 /// raft's `ConfChangeSingle`.
 #[derive(Message)]
-struct Single {
+struct RaftConfChangeSingle {
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -52,8 +52,8 @@ impl Change {
     /// Encodes the change as the data of a `ConfChangeV2` entry.
     pub(super) fn encode(self) -> Vec<u8> {
         let (kind, member) = self.parts();
-        let change = Single { kind: kind as i32, member: member.0 };
-        Changes { transition: 0, changes: vec![change] }.encode_to_vec()
+        let change = RaftConfChangeSingle { kind: kind as i32, member: member.0 };
+        RaftConfChange { transition: 0, changes: vec![change] }.encode_to_vec()
     }
 
     /// Decodes the data of a `ConfChangeV2` entry.
@@ -61,12 +61,14 @@ impl Change {
     /// # Errors
     /// The data is malformed, or is a change that no member of this version proposes.
     pub(super) fn decode(data: &[u8]) -> Result<Change, String> {
-        let Changes { transition, changes } =
-            Changes::decode(data).map_err(|why| format!("a change of members: {why}"))?;
+        let RaftConfChange { transition, changes } =
+            RaftConfChange::decode(data).map_err(|why| format!("a change of members: {why}"))?;
         match (transition, changes.as_slice()) {
-            (0, [Single { kind: 0, member }]) => Ok(Change::Vote(MemberId(*member))),
-            (0, [Single { kind: 1, member }]) => Ok(Change::Leave(MemberId(*member))),
-            (0, [Single { kind: 2, member }]) => Ok(Change::Listen(MemberId(*member))),
+            (0, [RaftConfChangeSingle { kind: 0, member }]) => Ok(Change::Vote(MemberId(*member))),
+            (0, [RaftConfChangeSingle { kind: 1, member }]) => Ok(Change::Leave(MemberId(*member))),
+            (0, [RaftConfChangeSingle { kind: 2, member }]) => {
+                Ok(Change::Listen(MemberId(*member)))
+            }
             _ => Err(format!("{} membership changes in one entry", changes.len())),
         }
     }
@@ -140,14 +142,14 @@ mod tests {
 
     #[test]
     fn what_no_member_proposes_is_refused() {
-        let single = |kind| Single { kind, member: 7 };
+        let single = |kind| RaftConfChangeSingle { kind, member: 7 };
         for (transition, changes) in [
             (0, vec![]),
             (0, vec![single(0), single(0)]),
             (0, vec![single(3)]),
             (1, vec![single(0)]),
         ] {
-            let bytes = Changes { transition, changes }.encode_to_vec();
+            let bytes = RaftConfChange { transition, changes }.encode_to_vec();
             Change::decode(&bytes).unwrap_err();
         }
         Change::decode(b"\xff").unwrap_err();

@@ -1,4 +1,4 @@
-//! [`Committed`]: a committed entry of the raft log, on its way to the store.
+//! [`CommittedEntry`]: a committed entry of the raft log, on its way to the store.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -9,7 +9,7 @@ use kat_proto::kat::CONF_CHANGE_TAG;
 
 /// A committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// The entry's index in the raft log.
     pub index: LogIndex,
     /// The term in which the entry was proposed.
@@ -20,26 +20,28 @@ pub struct Committed {
     pub change: Option<Change>,
 }
 
-impl Committed {
+impl CommittedEntry {
     /// Converts a committed entry of the `raft` crate.
     ///
     /// # Panics
     /// The entry has a type or a membership change that this version never proposes.
-    pub(super) fn from_raft(entry: Entry) -> Committed {
+    pub(super) fn from_raft(entry: Entry) -> CommittedEntry {
         let (index, term) = (LogIndex(entry.index), Term(entry.term));
         match entry.entry_type {
             // The store would mistake this data for a membership change that raft has not made.
             EntryType::EntryNormal if entry.data.first() == Some(&CONF_CHANGE_TAG) => {
-                Committed { index, term, data: Bytes::from_static(&[0]), change: None }
+                CommittedEntry { index, term, data: Bytes::from_static(&[0]), change: None }
             }
-            EntryType::EntryNormal => Committed { index, term, data: entry.data, change: None },
+            EntryType::EntryNormal => {
+                CommittedEntry { index, term, data: entry.data, change: None }
+            }
             EntryType::EntryConfChangeV2 => {
                 let change = match entry.context.split_first() {
                     Some((&CONF_CHANGE_TAG, etcd)) => Change::from_etcd(etcd).map(|(it, _)| it),
                     _ => Change::decode(&entry.data),
                 };
                 let change = change.unwrap_or_else(|why| panic!("entry {index}: {why}"));
-                Committed { index, term, data: entry.context, change: Some(change) }
+                CommittedEntry { index, term, data: entry.context, change: Some(change) }
             }
             EntryType::EntryConfChange => panic!("entry {index} has an unexpected type"),
         }

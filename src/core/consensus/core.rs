@@ -4,7 +4,7 @@
 //! proposals and completed writes, and takes one [`Turn`] after each batch of inputs: the messages
 //! to send now, the writes for the log, and the committed entries. Persist-before-send is visible
 //! in the types: messages that depend on a write travel inside that [`LogWrite`] and come back with
-//! [`Persisted`].
+//! [`PersistedWrites`].
 //!
 //! raft runs with asynchronous writes (raft thesis §10.2.1): entries are readable through [`Log`]
 //! before they are on disk, and a leader sends them before its own fsync.
@@ -15,24 +15,26 @@ use bytes::Bytes;
 use raft::eraftpb::HardState;
 use raft::{GetEntriesContext, RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
 
-use super::appends::join;
+use super::appends::merge_appends;
 use super::change::Change;
-use super::committed::Committed;
-use super::departure::Departure;
+use super::committed::CommittedEntry;
+use super::departure::RemovedLeader;
 use super::durable_commit::DurableCommit;
-use super::fetch::Fetched;
-use super::followers::{Followers, is_late, receives_store, stranded};
-use super::forks::Fork;
+use super::fetch::FetchedEntries;
+use super::followers::{
+    Followers, is_sending_snapshot, is_stale_rejection, stale_snapshot_receivers,
+};
+use super::forks::ForkDetector;
 use super::log::Log;
 use super::logger::logger;
-use super::options::{MESSAGE_BYTES_MAX, Options};
-use super::retention::Durable;
+use super::options::{APPEND_BYTES_MAX, Options};
+use super::retention::FlushPoints;
 use super::rows::Identity;
-use super::stalls::{Condition, Stalls};
+use super::stalls::{StallLevel, StallPolicy};
 use super::stock_reads::{self, StockReads};
-use super::succession::{advance, hurry, successor};
+use super::succession::{expedite_election, shorten_first_timeout, successor};
 use super::turn::{ReadReady, Role, Turn, parse_round};
-use super::write::{LogWrite, Persisted, Restore, waits_for_disk};
+use super::write::{LogWrite, PersistedWrites, Restore, waits_for_disk};
 use super::{codec, fetched_store, follower_reads};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -48,11 +50,11 @@ pub struct Core {
     stock_reads: StockReads,
     member: MemberId,
     /// The indexes that the store has reported as flushed, at which the log may be truncated.
-    durable: Durable,
+    durable: FlushPoints,
     /// The followers that still respond to this leader, and so still need its log.
     followers: Followers,
-    stalls: Stalls,
-    fork: Fork,
+    stalls: StallPolicy,
+    fork: ForkDetector,
     cut: Option<(u64, u64)>,
     /// The generation of the state engine that holds the snapshot which raft has accepted. It is
     /// cleared when the write that records the snapshot is handed to the writer.
@@ -73,7 +75,7 @@ pub struct Core {
     change_written: u64,
     /// Committed entries, held back until the commit of any membership change is on disk. A member
     /// that forgot a removal in a crash would wait for the vote of a member that has exited.
-    committed: Vec<Committed>,
+    committed: Vec<CommittedEntry>,
     /// Committed membership changes that the store has not applied yet.
     changing: VecDeque<(LogIndex, Change)>,
     /// Whether this member is the only voter.
@@ -81,7 +83,7 @@ pub struct Core {
     /// Whether the cluster has no other member, not even a learner.
     is_only_member: bool,
     /// Set once this member has stepped down as leader because it was removed.
-    departure: Option<Departure>,
+    departure: Option<RemovedLeader>,
     /// Messages for the next turn that kat has created itself, outside raft.
     messages: Vec<peer::Message>,
 }
@@ -98,10 +100,10 @@ impl Core {
             asker,
             stock_reads: StockReads::default(),
             member,
-            durable: Durable::new(options.retention),
+            durable: FlushPoints::new(options.retention),
             followers: Followers::default(),
-            stalls: Stalls::default(),
-            fork: Fork::default(),
+            stalls: StallPolicy::default(),
+            fork: ForkDetector::default(),
             cut: None,
             restoring: None,
             is_restoring: false,
@@ -119,12 +121,12 @@ impl Core {
             departure: None,
             messages: Vec::new(),
         };
-        core.on_members();
+        core.refresh_members();
         core
     }
 
     /// Updates the cached voters and learners after the membership has changed.
-    fn on_members(&mut self) {
+    fn refresh_members(&mut self) {
         let members = self.node.raft.prs().conf();
         let voters: Vec<_> = members.voters().ids().iter().map(MemberId).collect();
         let learners: Vec<_> = members.learners().iter().copied().map(MemberId).collect();
@@ -150,11 +152,11 @@ impl Core {
 
     /// Shortens the first election timeout of a member that has just started.
     pub fn advance_election(&mut self) {
-        advance(&mut self.node.raft);
+        shorten_first_timeout(&mut self.node.raft);
     }
 
     /// Reports whether this member is making progress or has stalled. The next tick acts on it.
-    pub(crate) fn set_condition(&mut self, condition: Condition) {
+    pub(crate) fn set_condition(&mut self, condition: StallLevel) {
         self.stalls.condition = condition;
     }
 
@@ -191,10 +193,10 @@ impl Core {
             return;
         }
         let is_asked_to_lead = message.r#type() == peer::MessageType::MsgTimeoutNow;
-        if is_asked_to_lead && (self.is_restoring || self.stalls.condition == Condition::Stuck) {
+        if is_asked_to_lead && (self.is_restoring || self.stalls.condition == StallLevel::Stuck) {
             return;
         }
-        if self.is_gone(message.from) {
+        if self.is_from_former_cluster(message.from) {
             tracing::debug!(from = message.from, "the sender is not a member");
             return;
         }
@@ -210,10 +212,10 @@ impl Core {
             return self.messages.push(answer);
         }
         if self.node.raft.state == StateRole::Leader {
-            self.stock_reads.wrap(self.asker, &mut message);
+            self.stock_reads.add_context_prefix(self.asker, &mut message);
         }
         match codec::message_to_raft(message) {
-            Ok(message) if is_late(&self.node.raft, &message) => {}
+            Ok(message) if is_stale_rejection(&self.node.raft, &message) => {}
             Ok(message) => {
                 if let Err(why) = self.node.step(message) {
                     tracing::debug!(%why, "raft dropped a message");
@@ -230,19 +232,22 @@ impl Core {
 
     /// Whether this member is the sole voter and `from` is not a member. After
     /// `--force-new-cluster`, members of the old cluster may still run and send messages.
-    fn is_gone(&self, from: u64) -> bool {
+    fn is_from_former_cluster(&self, from: u64) -> bool {
         self.is_sole_voter && self.node.raft.prs().get(from).is_none()
     }
 
     /// Offers raft the leader's snapshot, which is durable in `generation` of the state engine.
     /// `message` has the snapshot's index, term and members. Returns true if raft accepts it: the
-    /// store must then switch to it once the log records it ([`Persisted::is_restored`]).
+    /// store must then switch to it once the log records it ([`PersistedWrites::is_restored`]).
     #[must_use]
     pub fn restore(&mut self, mut message: peer::Message, generation: u64) -> bool {
         let snapshot = codec::snapshot_to_raft(message.snapshot.take().unwrap_or_default());
         let index = LogIndex(snapshot.get_metadata().index);
         let Ok(mut message) = codec::message_to_raft(message) else { return false };
-        if message.to != self.member.0 || self.is_restoring || self.is_gone(message.from) {
+        if message.to != self.member.0
+            || self.is_restoring
+            || self.is_from_former_cluster(message.from)
+        {
             return false;
         }
         if message.term < snapshot.get_metadata().term {
@@ -257,7 +262,7 @@ impl Core {
             return false;
         }
         self.restoring = Some(generation);
-        (self.is_restoring, self.fork) = (true, Fork::default());
+        (self.is_restoring, self.fork) = (true, ForkDetector::default());
         // A pending truncation refers to the log that the snapshot replaces.
         self.cut = None;
         self.restored = index;
@@ -265,7 +270,7 @@ impl Core {
         self.changing.retain(|(at, _)| *at > index);
         self.durable.clear(self.node.store().appended_bytes());
         self.committed.clear();
-        self.on_members();
+        self.refresh_members();
         true
     }
 
@@ -276,7 +281,7 @@ impl Core {
     }
 
     /// Hands raft the old entries that were read from disk for a `Fetch` of an earlier turn.
-    pub fn on_fetched(&mut self, fetched: Fetched) {
+    pub fn on_fetched(&mut self, fetched: FetchedEntries) {
         let context = self.node.mut_store().on_fetched(fetched);
         self.node.on_entries_fetched(context);
     }
@@ -331,7 +336,7 @@ impl Core {
         if is_done && !matches!(change, Change::Update(_)) {
             let taken = self.node.apply_conf_change(&change.to_raft());
             taken.expect("the store refuses what raft cannot do");
-            self.on_members();
+            self.refresh_members();
             self.maybe_step_down();
         }
         self.on_applied(index);
@@ -342,7 +347,7 @@ impl Core {
         let (role, left) = (self.role(), self.matched());
         if let Some(left) = left.filter(|left| left.iter().all(|(id, _)| *id != self.member)) {
             self.node.raft.become_follower(role.term.0, 0);
-            self.departure = Some(Departure::new(self.member, role, &left));
+            self.departure = Some(RemovedLeader::new(self.member, role, &left));
         }
     }
 
@@ -384,7 +389,7 @@ impl Core {
 
     /// Reports that the process of `member` has exited. Returns whether it was the leader.
     pub fn on_gone(&mut self, member: MemberId) -> bool {
-        hurry(&mut self.node.raft, member)
+        expedite_election(&mut self.node.raft, member)
     }
 
     /// Requests a ReadIndex, which is answered under the caller's number `round`. raft may drop the
@@ -411,7 +416,7 @@ impl Core {
     }
 
     /// Reports that the writes of earlier turns have been written to the log on disk.
-    pub fn on_persisted(&mut self, persisted: &Persisted) {
+    pub fn on_persisted(&mut self, persisted: &PersistedWrites) {
         if let Some((index, term)) = persisted.last {
             self.node.mut_store().on_persisted(index, term);
         }
@@ -437,7 +442,8 @@ impl Core {
         // applier's own report of `index` may arrive after this call.
         self.on_applied(index);
         let index = index.0.min(self.node.raft.raft_log.applied());
-        let (cut, bytes) = (self.node.store().cut(), self.node.store().appended_bytes());
+        let (cut, bytes) =
+            (self.node.store().truncated_index(), self.node.store().appended_bytes());
         if index <= cut {
             return;
         }
@@ -446,12 +452,14 @@ impl Core {
         let term = self.node.store().term(index).expect("what is applied is in the log");
         self.durable.push((index, term), bytes);
         let raft = &self.node.raft;
-        let needed = (!self.is_only_member).then(|| self.followers.slowest(raft));
-        let sends_store = receives_store(raft);
-        if let Some(place) = self.durable.take_cut(cut, needed, bytes, sends_store, free) {
-            self.cut = Some(self.node.mut_store().cut_to(place));
+        let needed = (!self.is_only_member).then(|| self.followers.lowest_match_index(raft));
+        let sends_store = is_sending_snapshot(raft);
+        if let Some(place) =
+            self.durable.take_truncation_point(cut, needed, bytes, sends_store, free)
+        {
+            self.cut = Some(self.node.mut_store().truncate_prefix(place));
             // Fail these snapshots: raft then sends a newer one, which ends the old transfer.
-            let stranded = stranded(&self.node.raft, place.0);
+            let stranded = stale_snapshot_receivers(&self.node.raft, place.0);
             stranded.into_iter().for_each(|member| self.on_snapshot_sent(member, false));
         }
     }
@@ -484,7 +492,7 @@ impl Core {
         {
             turn.writes.push(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() });
         }
-        let sync = self.durable_commit.after(&turn.writes, &self.node.raft);
+        let sync = self.durable_commit.sync_after(&turn.writes, &self.node.raft);
         turn.writes.extend(sync);
         if let Some(cut) = self.cut.take() {
             turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
@@ -492,16 +500,16 @@ impl Core {
         if self.reported >= self.change_written {
             turn.committed = std::mem::take(&mut self.committed);
         }
-        turn.messages = join(turn.messages, MESSAGE_BYTES_MAX);
-        self.stalls.mark(&mut turn.messages);
-        turn.fetches = self.node.mut_store().take_wanted();
+        turn.messages = merge_appends(turn.messages, APPEND_BYTES_MAX);
+        self.stalls.flag_heartbeat_responses(&mut turn.messages);
+        turn.fetches = self.node.mut_store().take_fetch_requests();
         turn
     }
 
     fn take_ready(&mut self, turn: &mut Turn) {
         let mut ready = self.node.ready();
         let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
-        let messages = messages.map(stock_reads::unwrap);
+        let messages = messages.map(stock_reads::strip_context_prefix);
         // An answer to an earlier boot may come late; its caller is gone.
         turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
             let (asker, round) = parse_round(&state.request_ctx)?;
@@ -509,16 +517,16 @@ impl Core {
         }));
         let mut changes_members = false;
         for entry in ready.take_committed_entries() {
-            let committed = Committed::from_raft(entry);
+            let committed = CommittedEntry::from_raft(entry);
             changes_members |= committed.change.is_some();
             self.changing.extend(committed.change.map(|change| (committed.index, change)));
             self.committed.push(committed);
         }
-        let mut write = self.write(&mut ready, turn);
+        let mut write = self.build_log_write(&mut ready, turn);
         if changes_members {
             (write.sync, self.change_written) = (true, write.number);
         }
-        self.release(messages, &mut write, turn);
+        self.send_or_hold(messages, &mut write, turn);
         self.node.advance_append_async(ready);
         if write.sync || !write.messages.is_empty() {
             self.handed = write.number;
@@ -538,7 +546,7 @@ impl Core {
     /// membership change is not on disk yet. Otherwise a sole voter, which needs no votes, could
     /// lead the same term again after a crash, with other entries than its learners have; and a
     /// removed member could exit before the removal is durable here.
-    fn release(
+    fn send_or_hold(
         &mut self,
         messages: impl Iterator<Item = peer::Message>,
         write: &mut LogWrite,
@@ -556,7 +564,7 @@ impl Core {
 
     /// Builds the log write for a `Ready`. A follower's messages that do not depend on the write go
     /// into `turn`, to be sent at once.
-    fn write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
+    fn build_log_write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
         let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
             let metadata = ready.snapshot().get_metadata();
             Restore { place: (metadata.index, metadata.term), generation }
@@ -571,7 +579,7 @@ impl Core {
         }
         let entries = ready.take_entries();
         let messages = ready.take_persisted_messages().into_iter().map(codec::message_from_raft);
-        let messages = messages.map(stock_reads::unwrap);
+        let messages = messages.map(stock_reads::strip_context_prefix);
         let (messages, now): (Vec<_>, Vec<_>) = messages.partition(waits_for_disk);
         turn.messages.extend(now);
         LogWrite {

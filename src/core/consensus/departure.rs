@@ -1,4 +1,4 @@
-//! [`Departure`]: what a raft leader does after its own removal was committed.
+//! [`RemovedLeader`]: what a raft leader does after its own removal was committed.
 //!
 //! The removed member has stepped down, but the other members may not know yet that its removal is
 //! committed. They could wait for its vote forever, if they need it for a majority. So the removed
@@ -11,20 +11,24 @@ use kat_proto::kat::peer::{Message, MessageType};
 /// A removed leader, and the members that do not know yet that its removal is committed. Members
 /// that lack the entry get it from the next leader, and must not follow the removed one.
 #[derive(Debug)]
-pub(super) struct Departure {
+pub(super) struct RemovedLeader {
     member: MemberId,
     term: Term,
     commit: LogIndex,
     unaware: Vec<MemberId>,
 }
 
-impl Departure {
+impl RemovedLeader {
     /// Records that the leader `member`, in the state `role`, was removed. `left` has the remaining
     /// members with their match indexes.
-    pub(super) fn new(member: MemberId, role: Role, left: &[(MemberId, LogIndex)]) -> Departure {
+    pub(super) fn new(
+        member: MemberId,
+        role: Role,
+        left: &[(MemberId, LogIndex)],
+    ) -> RemovedLeader {
         let able = left.iter().filter(|(_, matched)| *matched >= role.commit);
         let unaware = able.map(|(member, _)| *member).collect();
-        Departure { member, term: role.term, commit: role.commit, unaware }
+        RemovedLeader { member, term: role.term, commit: role.commit, unaware }
     }
 
     /// Returns the heartbeats that spread the commit index at a tick; none once there is a new term

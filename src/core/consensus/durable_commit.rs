@@ -15,7 +15,7 @@ use super::log::Log;
 use super::write::LogWrite;
 
 /// Ticks without a sync after which the commit index is synced: at least one whole tick.
-const IDLE_TICKS: u8 = 2;
+const COMMIT_SYNC_IDLE_TICKS: u8 = 2;
 
 /// Tracks whether the commit index on disk is durable.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl DurableCommit {
     }
 
     /// Returns the synced write that must follow the writes of a turn, if any.
-    pub(super) fn after(&mut self, writes: &[LogWrite], raft: &Raft<Log>) -> Option<LogWrite> {
+    pub(super) fn sync_after(&mut self, writes: &[LogWrite], raft: &Raft<Log>) -> Option<LogWrite> {
         for write in writes {
             if write.sync {
                 self.unsynced_ticks = None;
@@ -43,8 +43,11 @@ impl DurableCommit {
         }
         let leads = (raft.state == StateRole::Leader).then_some(raft.term);
         let led = std::mem::replace(&mut self.led, leads);
-        let abandoned = led.filter(|_| led != leads).and_then(|term| abandoned(raft, term));
-        if abandoned.is_none() && self.unsynced_ticks.is_none_or(|ticks| ticks < IDLE_TICKS) {
+        let abandoned =
+            led.filter(|_| led != leads).and_then(|term| final_commit_of_term(raft, term));
+        if abandoned.is_none()
+            && self.unsynced_ticks.is_none_or(|ticks| ticks < COMMIT_SYNC_IDLE_TICKS)
+        {
             return None;
         }
         self.unsynced_ticks = None;
@@ -55,7 +58,7 @@ impl DurableCommit {
 
 /// Returns the final commit index of a term that this member has led, and that term, if no other
 /// leader can commit the later entries without appending to this log.
-fn abandoned(raft: &Raft<Log>, term: u64) -> Option<(u64, u64)> {
+fn final_commit_of_term(raft: &Raft<Log>, term: u64) -> Option<(u64, u64)> {
     let (log, voters) = (&raft.raft_log, raft.prs().conf().voters().ids());
     // A committed entry that is not applied yet may change the voters.
     let is_in_every_quorum =

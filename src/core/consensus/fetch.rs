@@ -10,14 +10,14 @@ use std::ops::ControlFlow;
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 
-use super::rows::{ENTRIES, decode_entry, size};
+use super::rows::{ENTRIES, decode_entry, entry_memory_bytes};
 use crate::engine::Engine;
 
 /// The bytes of entries after which one read from disk stops.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 /// How many completed reads stay in memory: one or two for each follower that is catching up. A
 /// further read evicts the oldest, which is repeated if raft still needs its entries.
-const RUNS_MAX: usize = 4;
+const CACHED_READS_MAX: usize = 4;
 
 /// A request to read a range of log entries from disk.
 #[derive(Debug)]
@@ -29,14 +29,14 @@ pub struct Fetch {
 
 /// The log entries that a `Fetch` has read from disk.
 #[derive(Debug)]
-pub struct Fetched {
+pub struct FetchedEntries {
     pub(super) context: GetEntriesContext,
-    run: Run,
+    run: EntryRun,
 }
 
 /// Consecutive log entries, starting at the index `first`.
 #[derive(Debug)]
-struct Run {
+struct EntryRun {
     first: u64,
     entries: Vec<Entry>,
 }
@@ -44,7 +44,7 @@ struct Run {
 impl Fetch {
     /// Reads the requested entries, up to `FETCH_BYTES_MAX`. The result is empty if the log was
     /// truncated since the request.
-    pub fn read(self, engine: &dyn Engine) -> Fetched {
+    pub fn read(self, engine: &dyn Engine) -> FetchedEntries {
         let Fetch { context, low, high } = self;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         engine.scan(ENTRIES, &low.to_be_bytes(), Some(&high.to_be_bytes()), &mut |key, value| {
@@ -52,24 +52,24 @@ impl Fetch {
             if entry.index != low + entries.len() as u64 {
                 return ControlFlow::Break(());
             }
-            bytes += size(&entry);
+            bytes += entry_memory_bytes(&entry);
             entries.push(entry);
             if bytes < FETCH_BYTES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
-        Fetched { context, run: Run { first: low, entries } }
+        FetchedEntries { context, run: EntryRun { first: low, entries } }
     }
 }
 
 /// The pending requests for old log entries, and a cache of the entries that were read.
 #[derive(Default)]
-pub(super) struct Fetches {
-    runs: VecDeque<Run>,
+pub(super) struct FetchCache {
+    runs: VecDeque<EntryRun>,
     wanted: Vec<Fetch>,
     /// The first index of each read that is in progress.
     reading: Vec<u64>,
 }
 
-impl Fetches {
+impl FetchCache {
     /// Returns cached entries in `low..high`, up to `bytes_max` but at least one; `None` if they
     /// must be read from disk first.
     pub(super) fn get(&self, low: u64, high: u64, bytes_max: u64) -> Option<Vec<Entry>> {
@@ -78,14 +78,14 @@ impl Fetches {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
             let is_first = bytes == 0;
-            bytes += size(entry) as u64;
+            bytes += entry_memory_bytes(entry) as u64;
             entry.index < high && (is_first || bytes <= bytes_max)
         };
         Some(run.entries[skip..].iter().take_while(fits).cloned().collect())
     }
 
     /// Requests the entries in `low..high`, unless a read from `low` is already in progress.
-    pub(super) fn want(&mut self, low: u64, high: u64, context: GetEntriesContext) {
+    pub(super) fn request(&mut self, low: u64, high: u64, context: GetEntriesContext) {
         if !self.reading.contains(&low) {
             self.reading.push(low);
             self.wanted.push(Fetch { context, low, high });
@@ -93,19 +93,19 @@ impl Fetches {
     }
 
     /// Takes the read requests that were made since the last call.
-    pub(super) fn take_wanted(&mut self) -> Vec<Fetch> {
+    pub(super) fn take_requests(&mut self) -> Vec<Fetch> {
         std::mem::take(&mut self.wanted)
     }
 
     /// Caches the entries of a completed read. Returns raft's context, which names the follower.
-    pub(super) fn keep(&mut self, fetched: Fetched) -> GetEntriesContext {
-        let Fetched { context, run } = fetched;
+    pub(super) fn insert(&mut self, fetched: FetchedEntries) -> GetEntriesContext {
+        let FetchedEntries { context, run } = fetched;
         // A read that began before `clear` is not in `reading`, and its entries are discarded.
         if let Some(at) = self.reading.iter().position(|low| *low == run.first) {
             self.reading.swap_remove(at);
             self.runs.push_back(run);
         }
-        if self.runs.len() > RUNS_MAX {
+        if self.runs.len() > CACHED_READS_MAX {
             self.runs.pop_front();
         }
         context
@@ -113,11 +113,11 @@ impl Fetches {
 
     /// Drops the cache and all reads in progress, because log entries were replaced.
     pub(super) fn clear(&mut self) {
-        *self = Fetches::default();
+        *self = FetchCache::default();
     }
 }
 
-impl Run {
+impl EntryRun {
     fn holds(&self, index: u64) -> bool {
         index >= self.first && index < self.first + self.entries.len() as u64
     }

@@ -35,7 +35,7 @@ impl Followers {
     }
 
     /// Whether a member is reachable and has not reported a stall.
-    pub(super) fn is_well(&self, member: u64) -> bool {
+    pub(super) fn is_healthy(&self, member: u64) -> bool {
         self.is_reachable(member) && !self.slow.contains(&member)
     }
 
@@ -64,7 +64,7 @@ impl Followers {
 
     /// Returns the lowest match index among the members that still respond, counting a snapshot in
     /// flight as received. Returns `u64::MAX` unless this member is the leader.
-    pub(super) fn slowest(&self, raft: &Raft<Log>) -> u64 {
+    pub(super) fn lowest_match_index(&self, raft: &Raft<Log>) -> u64 {
         if raft.state != StateRole::Leader {
             return u64::MAX;
         }
@@ -79,7 +79,7 @@ impl Followers {
 
 /// Returns the members that are receiving a snapshot older than the truncation index `cut`. They
 /// could not continue from the log after that snapshot.
-pub(super) fn stranded(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
+pub(super) fn stale_snapshot_receivers(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
     let stranded = raft.prs().iter().filter(|(_, progress)| {
         progress.state == ProgressState::Snapshot && progress.pending_snapshot < cut
     });
@@ -87,13 +87,13 @@ pub(super) fn stranded(raft: &Raft<Log>, cut: u64) -> Vec<MemberId> {
 }
 
 /// Whether this leader is sending a snapshot to any member.
-pub(super) fn receives_store(raft: &Raft<Log>) -> bool {
+pub(super) fn is_sending_snapshot(raft: &Raft<Log>) -> bool {
     raft.prs().iter().any(|(_, progress)| progress.state == ProgressState::Snapshot)
 }
 
 /// Whether a message is a stale rejection of entries that the follower has accepted since. raft
 /// would move `next_idx` back before them, perhaps into the truncated log, and send a snapshot.
-pub(super) fn is_late(raft: &Raft<Log>, message: &eraftpb::Message) -> bool {
+pub(super) fn is_stale_rejection(raft: &Raft<Log>, message: &eraftpb::Message) -> bool {
     let is_refusal = message.msg_type == eraftpb::MessageType::MsgAppendResponse && message.reject;
     let progress = raft.prs().get(message.from);
     is_refusal && progress.is_some_and(|progress| message.index <= progress.matched)

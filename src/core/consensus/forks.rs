@@ -20,11 +20,11 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// Whether this follower has committed entries that its leader lacks.
 #[derive(Debug, Default)]
-pub(super) struct Fork {
+pub(super) struct ForkDetector {
     pub(super) is_found: bool,
 }
 
-impl Fork {
+impl ForkDetector {
     /// Returns whether raft may see a message. If not, any response to it is added to `out`.
     ///
     /// # Panics

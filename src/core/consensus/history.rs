@@ -9,7 +9,7 @@
 use std::fmt;
 use std::ops::ControlFlow;
 
-use super::rows::{ENTRIES, META, decode_entry, pair, read_pair};
+use super::rows::{ENTRIES, META, decode_entry, encode_pair, read_pair};
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::LogIndex;
 
@@ -51,13 +51,13 @@ impl History {
     /// entry, if this member knows that index.
     pub(crate) fn write(self, log: &dyn Engine, start: Option<LogIndex>) {
         let mut batch = Batch::default();
-        batch.put(META, b"history", &pair(self.revision, self.checksum));
-        batch.put(META, b"run", &pair(start.map_or(0, |start| start.0), self.run));
+        batch.put(META, b"history", &encode_pair(self.revision, self.checksum));
+        batch.put(META, b"run", &encode_pair(start.map_or(0, |start| start.0), self.run));
         log.write_synced(batch);
     }
 
     /// Computes [`History::run`], if the cluster's first command is applied and still in the log.
-    pub(crate) fn find_run(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
+    pub(crate) fn first_command_checksum(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
         let (mut last, _) = read_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
         log.scan(ENTRIES, &(last + 1).to_be_bytes(), None, &mut |key, row| {

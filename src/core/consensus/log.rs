@@ -19,11 +19,11 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::change::Change;
 use super::codec;
-use super::committed::Committed;
-use super::fetch::{Fetch, Fetched, Fetches};
+use super::committed::CommittedEntry;
+use super::fetch::{Fetch, FetchCache, FetchedEntries};
 use super::rows::{
-    Damaged, ENTRIES, Identity, META, decode_entry, pair, read_boot, read_hard_state, read_pair,
-    size,
+    ENTRIES, Identity, META, RaftLogError, decode_entry, encode_pair, entry_memory_bytes,
+    read_boot, read_hard_state, read_pair,
 };
 use crate::budget;
 use crate::engine::{Batch, Damage, Engine, Gap};
@@ -56,7 +56,7 @@ pub struct Log {
     applied: u64,
     /// Old entries that were read from disk for followers. It is a `RefCell` because raft reads
     /// through a shared reference.
-    fetches: RefCell<Fetches>,
+    fetches: RefCell<FetchCache>,
 }
 
 impl Log {
@@ -64,8 +64,8 @@ impl Log {
     pub fn create(engine: &dyn Engine, identity: Identity, index: LogIndex, term: Term) {
         let hard_state = peer::HardState { term: term.0, vote: 0, commit: index.0 };
         let mut batch = Batch::default();
-        batch.put(META, b"identity", &pair(identity.cluster.0, identity.member.0));
-        batch.put(META, b"cut", &pair(index.0, term.0));
+        batch.put(META, b"identity", &encode_pair(identity.cluster.0, identity.member.0));
+        batch.put(META, b"cut", &encode_pair(index.0, term.0));
         batch.put(META, b"boot", &0u64.to_be_bytes());
         batch.put(META, b"hard_state", &hard_state.encode_to_vec());
         engine.write_synced(batch);
@@ -86,10 +86,10 @@ impl Log {
         engine: Arc<dyn Engine>,
         voters: &[MemberId],
         applied: LogIndex,
-    ) -> Result<Log, Damaged> {
+    ) -> Result<Log, RaftLogError> {
         let mut log = Log::inspect(engine, applied, None)?;
         log.set_members(voters, &[]);
-        log.resume().map_err(|why| Damaged(why.to_string()))?;
+        log.resume().map_err(|why| RaftLogError(why.to_string()))?;
         Ok(log)
     }
 
@@ -99,7 +99,7 @@ impl Log {
         engine: Arc<dyn Engine>,
         applied: LogIndex,
         term: Option<Term>,
-    ) -> Result<Log, Damaged> {
+    ) -> Result<Log, RaftLogError> {
         let (cluster, member) = read_pair(&*engine, b"identity")?;
         let cut = read_pair(&*engine, b"cut")?;
         let hard_state = read_hard_state(&*engine)?;
@@ -138,7 +138,7 @@ impl Log {
         let mut batch = Batch::default();
         batch.put(META, b"boot", &self.boot.to_be_bytes());
         if self.engine.gap().is_some() {
-            batch.put(META, b"cut", &pair(self.cut.0, self.cut.1));
+            batch.put(META, b"cut", &encode_pair(self.cut.0, self.cut.1));
             batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &(self.cut.0 + 1).to_be_bytes());
         }
         self.engine.resume(batch)
@@ -146,7 +146,7 @@ impl Log {
 
     /// Truncates a log with a gap at the applied entry, and loads the later entries. Fails if one
     /// of those is missing: the member may have acknowledged it, and must not vote.
-    fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), Damaged> {
+    fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), RaftLogError> {
         let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
         if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
             (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
@@ -155,10 +155,12 @@ impl Log {
             }
         }
         let damage = &gap.damage;
-        Err(Damaged(format!("{damage}; it had entries up to {last}, the store up to {applied}")))
+        Err(RaftLogError(format!(
+            "{damage}; it had entries up to {last}, the store up to {applied}"
+        )))
     }
 
-    fn load(&mut self) -> Result<(), Damaged> {
+    fn load(&mut self) -> Result<(), RaftLogError> {
         let mut failure = None;
         let engine = self.engine.clone();
         engine.scan(ENTRIES, &(self.cut.0 + 1).to_be_bytes(), None, &mut |key, value| {
@@ -179,20 +181,22 @@ impl Log {
             self.shrink_tail();
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        failure.map_or(Ok(()), |why| Err(Damaged(why)))
+        failure.map_or(Ok(()), |why| Err(RaftLogError(why)))
     }
 
-    fn check(&self, applied: LogIndex) -> Result<(), Damaged> {
+    fn check(&self, applied: LogIndex) -> Result<(), RaftLogError> {
         let (commit, last) = (self.hard_state.commit, self.last.0);
         if applied.0 > last {
-            return Err(Damaged(format!("it ends at {last}, but {applied} was applied")));
+            return Err(RaftLogError(format!("it ends at {last}, but {applied} was applied")));
         }
         if applied.0 < self.cut.0 {
             let cut = self.cut.0;
-            return Err(Damaged(format!("it starts after {cut}, but only {applied} was applied")));
+            return Err(RaftLogError(format!(
+                "it starts after {cut}, but only {applied} was applied"
+            )));
         }
         if commit > last {
-            return Err(Damaged(format!("it ends at {last}, but {commit} was committed")));
+            return Err(RaftLogError(format!("it ends at {last}, but {commit} was committed")));
         }
         Ok(())
     }
@@ -205,16 +209,16 @@ impl Log {
     pub fn replay(
         &self,
         applied: LogIndex,
-        visit: &mut dyn FnMut(Committed),
-    ) -> Result<(), Damaged> {
+        visit: &mut dyn FnMut(CommittedEntry),
+    ) -> Result<(), RaftLogError> {
         let (from, to) = (applied.0 + 1, self.hard_state.commit + 1);
         let mut failure = None;
         if from < to {
             let (from, to) = (from.to_be_bytes(), to.to_be_bytes());
             self.engine.scan(ENTRIES, &from, Some(&to), &mut |key, value| {
                 match decode_entry(key, value) {
-                    Ok(entry) => visit(Committed::from_raft(entry)),
-                    Err(why) => failure = Some(Damaged(format!("an entry to replay: {why}"))),
+                    Ok(entry) => visit(CommittedEntry::from_raft(entry)),
+                    Err(why) => failure = Some(RaftLogError(format!("an entry to replay: {why}"))),
                 }
                 if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
@@ -281,7 +285,7 @@ impl Log {
             codec::encode_entry(entry, &mut value);
             batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
         }
-        batch.put(META, b"identity", &pair(self.identity.cluster.0, member.0));
+        batch.put(META, b"identity", &encode_pair(self.identity.cluster.0, member.0));
         let row = codec::hard_state_from_raft(&self.hard_state);
         batch.put(META, b"hard_state", &row.encode_to_vec());
         self.engine.write_synced(batch);
@@ -298,9 +302,9 @@ impl Log {
     ///
     /// # Errors
     /// An index that is not in the log.
-    pub fn term_at(&self, index: LogIndex) -> Result<Term, Damaged> {
+    pub fn term_at(&self, index: LogIndex) -> Result<Term, RaftLogError> {
         let term = self.term(index.0);
-        term.map(Term).map_err(|why| Damaged(format!("the term of entry {index}: {why}")))
+        term.map(Term).map_err(|why| RaftLogError(format!("the term of entry {index}: {why}")))
     }
 
     /// The cluster and the member that the log belongs to.
@@ -319,7 +323,7 @@ impl Log {
     }
 
     /// Returns the index of the last truncated entry, just before the log's first entry.
-    pub(super) fn cut(&self) -> u64 {
+    pub(super) fn truncated_index(&self) -> u64 {
         self.cut.0
     }
 
@@ -349,13 +353,13 @@ impl Log {
     }
 
     /// Takes the requests for old entries that raft is waiting for, to be read from disk.
-    pub(super) fn take_wanted(&mut self) -> Vec<Fetch> {
-        self.fetches.get_mut().take_wanted()
+    pub(super) fn take_fetch_requests(&mut self) -> Vec<Fetch> {
+        self.fetches.get_mut().take_requests()
     }
 
     /// Caches entries that were read from disk. Returns raft's context, which names the follower.
-    pub(super) fn on_fetched(&mut self, fetched: Fetched) -> GetEntriesContext {
-        self.fetches.get_mut().keep(fetched)
+    pub(super) fn on_fetched(&mut self, fetched: FetchedEntries) -> GetEntriesContext {
+        self.fetches.get_mut().insert(fetched)
     }
 
     /// Appends entries to the in-memory tail. Returns true if they overwrite existing entries.
@@ -378,7 +382,7 @@ impl Log {
         let before = self.term(from - 1).expect("the entry before a conflict is in the log");
         while self.tail.back().is_some_and(|entry| entry.index >= from) {
             let entry = self.tail.pop_back().expect("the tail has a last entry");
-            self.tail_bytes -= size(&entry);
+            self.tail_bytes -= entry_memory_bytes(&entry);
         }
         self.last = (from - 1, before);
         self.persisted = self.persisted.min(from - 1);
@@ -386,8 +390,8 @@ impl Log {
 
     fn push(&mut self, entry: Entry) {
         self.last = (entry.index, entry.term);
-        self.appended_bytes += size(&entry) as u64;
-        self.tail_bytes += size(&entry);
+        self.appended_bytes += entry_memory_bytes(&entry) as u64;
+        self.tail_bytes += entry_memory_bytes(&entry);
         self.tail.push_back(entry);
     }
 
@@ -407,7 +411,7 @@ impl Log {
         while self.tail_bytes > budget::scaled(TAIL_BYTES_MAX).max(TAIL_BYTES_MAX / 2) {
             match self.tail.front() {
                 Some(entry) if entry.index <= self.persisted.min(self.released) => {
-                    self.tail_bytes -= size(entry);
+                    self.tail_bytes -= entry_memory_bytes(entry);
                     self.tail.pop_front();
                 }
                 _ => return,
@@ -417,14 +421,14 @@ impl Log {
 
     /// Truncates the log in memory up to and including the entry with this index and term. Returns
     /// the truncation point, which [`super::persist`] has to write.
-    pub(super) fn cut_to(&mut self, (index, term): (u64, u64)) -> (u64, u64) {
+    pub(super) fn truncate_prefix(&mut self, (index, term): (u64, u64)) -> (u64, u64) {
         assert!(index <= self.persisted, "the log is cut only where it is on disk");
         self.cut = (index, term);
         // The store has applied the entry, perhaps in a replay that was never reported.
         self.on_applied(index);
         while self.tail.front().is_some_and(|entry| entry.index <= index) {
             let entry = self.tail.pop_front().expect("the tail has a first entry");
-            self.tail_bytes -= size(&entry);
+            self.tail_bytes -= entry_memory_bytes(&entry);
         }
         self.cut
     }
@@ -471,7 +475,7 @@ impl Storage for Log {
         if low < tail_first && context.can_async() {
             let mut fetches = self.fetches.borrow_mut();
             return fetches.get(low, high, max).ok_or_else(|| {
-                fetches.want(low, high.min(tail_first), context);
+                fetches.request(low, high.min(tail_first), context);
                 raft::Error::Store(StorageError::LogTemporarilyUnavailable)
             });
         }
@@ -479,7 +483,7 @@ impl Storage for Log {
         let mut entries = Vec::new();
         for index in low..high {
             let entry = self.entry(index);
-            bytes = bytes.saturating_add(size(&entry) as u64);
+            bytes = bytes.saturating_add(entry_memory_bytes(&entry) as u64);
             if bytes > max && !entries.is_empty() {
                 break;
             }

@@ -85,22 +85,30 @@ mod turn;
 mod write;
 
 pub use self::change::Change;
-pub use self::committed::Committed;
+pub use self::committed::CommittedEntry;
 pub use self::core::Core;
-pub use self::fetch::{Fetch, Fetched};
+pub use self::fetch::{Fetch, FetchedEntries};
 pub use self::forks::held_by_sender;
 pub use self::history::{History, set_first_boot};
 pub use self::log::Log;
 pub use self::options::Options;
 pub(crate) use self::options::UNCOMMITTED_BYTES_MAX;
-pub(crate) use self::rebase::{check_alone, rebase};
+pub(crate) use self::rebase::{check_log_without_store, rebase};
 pub(crate) use self::remains::replay_remains;
-pub(crate) use self::retention::BYTES_MAX_FOR_STORE;
+pub(crate) use self::retention::CATCH_UP_BYTES_MAX;
 pub use self::retention::Retention;
 pub use self::rows::GENERATION_ROW;
 pub use self::rows::{
-    Damaged, FAMILIES, Identity, former_clusters, generation, identity, last_entry, rename_cluster,
+    FAMILIES, Identity, RaftLogError, former_clusters, generation, identity, last_entry,
+    rename_cluster,
 };
-pub(crate) use self::stalls::Condition;
+pub(crate) use self::stalls::StallLevel;
 pub use self::turn::{ReadReady, Role, Turn};
-pub use self::write::{LogWrite, Persisted, persist};
+pub use self::write::{LogWrite, PersistedWrites, persist};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    CommittedEntry as Committed, FetchedEntries as Fetched, PersistedWrites as Persisted,
+    RaftLogError as Damaged,
+};

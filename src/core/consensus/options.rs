@@ -7,7 +7,7 @@ use crate::budget;
 use kat_proto::ids::{LogIndex, MemberId};
 
 /// The maximum bytes of entries in one append message.
-pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const APPEND_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of append messages in flight to one peer: 256 MiB at 1 MiB each.
 const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// The maximum bytes of uncommitted entries. raft drops proposals beyond this limit.
@@ -41,7 +41,7 @@ impl Options {
             min_election_tick: exact.unwrap_or(self.election_ticks),
             max_election_tick: exact.map_or(2 * self.election_ticks, |ticks| ticks + 1),
             applied: self.applied.0,
-            max_size_per_msg: MESSAGE_BYTES_MAX,
+            max_size_per_msg: APPEND_BYTES_MAX,
             max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
             check_quorum: true,
             pre_vote: true,

@@ -19,13 +19,14 @@ use prost::Message as _;
 
 use super::log::Log;
 use super::rows::{
-    Damaged, ENTRIES, GENERATION_ROW, META, decode_entry, pair, read_hard_state, read_pair,
+    ENTRIES, GENERATION_ROW, META, RaftLogError, decode_entry, encode_pair, read_hard_state,
+    read_pair,
 };
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
 
 /// Checks a log without its store, and returns the index before its first entry.
-pub(crate) fn check_alone(engine: &Arc<dyn Engine>) -> Result<LogIndex, Damaged> {
+pub(crate) fn check_log_without_store(engine: &Arc<dyn Engine>) -> Result<LogIndex, RaftLogError> {
     let cut = LogIndex(read_pair(&**engine, b"cut")?.0);
     Log::inspect(Arc::clone(engine), cut, None).map(|_| cut)
 }
@@ -36,25 +37,27 @@ pub(crate) fn rebase(
     engine: &dyn Engine,
     (LogIndex(index), Term(term)): (LogIndex, Term),
     generation: u64,
-) -> Result<Batch, Damaged> {
+) -> Result<Batch, RaftLogError> {
     let (cut, cut_term) = read_pair(engine, b"cut")?;
     let mut hard_state = read_hard_state(engine)?;
     if index < cut {
-        return Err(Damaged(format!("it starts after {cut}, and the new store ends at {index}")));
+        return Err(RaftLogError(format!(
+            "it starts after {cut}, and the new store ends at {index}"
+        )));
     }
     let key = index.to_be_bytes();
     let own_term = match engine.get(ENTRIES, &key) {
         _ if index == cut => Some(cut_term),
-        Some(row) => Some(decode_entry(&key, &row).map_err(Damaged)?.term),
+        Some(row) => Some(decode_entry(&key, &row).map_err(RaftLogError)?.term),
         None => None,
     };
     let mut batch = Batch::default();
     if own_term != Some(term) {
         if index <= hard_state.commit.max(cut) {
-            return Err(Damaged(format!("its committed entry {index} is not of term {term}")));
+            return Err(RaftLogError(format!("its committed entry {index} is not of term {term}")));
         }
         batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
-        batch.put(META, b"cut", &pair(index, term));
+        batch.put(META, b"cut", &encode_pair(index, term));
     }
     if hard_state.term < term {
         (hard_state.term, hard_state.vote) = (term, 0);
@@ -91,7 +94,7 @@ mod tests {
         assert_eq!(generation(&*log).unwrap(), 4);
         Log::inspect(log.clone(), LogIndex(index), Some(Term(term))).unwrap();
         let peer::HardState { term, vote, commit } = read_hard_state(&*log).unwrap();
-        let (cut, last) = (check_alone(&log).unwrap(), last_entry(&*log).unwrap().0);
+        let (cut, last) = (check_log_without_store(&log).unwrap(), last_entry(&*log).unwrap().0);
         Ok([cut.0 + 1, last.0, term, vote, commit])
     }
 

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use super::committed::Committed;
+use super::committed::CommittedEntry;
 use super::rows::{ENTRIES, decode_entry, read_hard_state};
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
@@ -17,7 +17,7 @@ pub(crate) fn replay_remains(
     writes: &dyn Engine,
     applied: LogIndex,
     mut is_sole_voter: bool,
-    visit: &mut dyn FnMut(Committed) -> bool,
+    visit: &mut dyn FnMut(CommittedEntry) -> bool,
 ) {
     let commit = read_hard_state(writes).map_or(0, |state| state.commit);
     let mut next = applied.0 + 1;
@@ -27,7 +27,7 @@ pub(crate) fn replay_remains(
         let Some(entry) = entry.filter(|entry| entry.index == next && is_committed) else {
             return ControlFlow::Break(());
         };
-        is_sole_voter = visit(Committed::from_raft(entry));
+        is_sole_voter = visit(CommittedEntry::from_raft(entry));
         next += 1;
         ControlFlow::Continue(())
     });

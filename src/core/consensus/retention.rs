@@ -7,17 +7,17 @@ use std::collections::VecDeque;
 
 /// The maximum bytes of entries that are kept for other members. A limit on the number of entries
 /// is not enough, because one entry may hold a megabyte.
-const BYTES_MAX: u64 = 256 << 20;
+const RETAINED_BYTES_MAX: u64 = 256 << 20;
 /// The maximum bytes of entries that are kept while a member receives a snapshot and then catches
 /// up. Without the entries after the snapshot, it would need another snapshot. The limit covers
 /// writes of 15 MB/s during a transfer of 100 GB at 50 MB/s.
-pub(crate) const BYTES_MAX_FOR_STORE: u64 = 32 << 30;
+pub(crate) const CATCH_UP_BYTES_MAX: u64 = 32 << 30;
 /// The entries kept for other members use at most the disk's free space divided by this number. A
 /// full disk would stop the log, whereas lagging members can get a snapshot. The engine may also
 /// keep a few files with truncated entries.
-const PART_OF_FREE_BYTES: u64 = 4;
+const FREE_SPACE_DIVISOR: u64 = 4;
 /// The maximum number of flush positions that are remembered as possible truncation points.
-const PLACES_MAX: usize = 1024;
+const FLUSH_POINTS_MAX: usize = 1024;
 
 /// The thresholds for truncating the raft log.
 #[derive(Clone, Copy, Debug)]
@@ -35,24 +35,24 @@ impl Default for Retention {
 }
 
 /// Index and term of an entry.
-type Place = (u64, u64);
+type LogPosition = (u64, u64);
 
 /// The log positions at which the store was flushed since the last truncation. The next truncation
 /// point is chosen among them.
 #[derive(Debug)]
-pub(super) struct Durable {
+pub(super) struct FlushPoints {
     retention: Retention,
     /// The flush positions in ascending order, each with the log's total appended bytes by then.
-    places: VecDeque<(Place, u64)>,
+    places: VecDeque<(LogPosition, u64)>,
     /// The log's total appended bytes at the last truncation point.
     cut_bytes: u64,
     /// Whether a member has been sent a snapshot, and has not caught up since.
     catches_up: bool,
 }
 
-impl Durable {
-    pub(super) fn new(retention: Retention) -> Durable {
-        Durable { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
+impl FlushPoints {
+    pub(super) fn new(retention: Retention) -> FlushPoints {
+        FlushPoints { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
     }
 
     /// Before the first flush position, `index`, adds a position `retention.entries` earlier. A
@@ -68,9 +68,9 @@ impl Durable {
     }
 
     /// Records a flush of the store up to `place`. `appended` is the log's total appended bytes.
-    pub(super) fn push(&mut self, place: Place, appended: u64) {
+    pub(super) fn push(&mut self, place: LogPosition, appended: u64) {
         self.places.push_back((place, appended));
-        if self.places.len() > PLACES_MAX {
+        if self.places.len() > FLUSH_POINTS_MAX {
             self.places.remove(1);
         }
     }
@@ -88,19 +88,19 @@ impl Durable {
     /// - `cut` is the current truncation index, and `free` the free bytes of the log's disk.
     /// - `slowest` is the lowest match index of a responding member; `None` without other members.
     /// - `sends_store` is true while a member is receiving a snapshot.
-    pub(super) fn take_cut(
+    pub(super) fn take_truncation_point(
         &mut self,
         cut: u64,
         slowest: Option<u64>,
         appended: u64,
         sends_store: bool,
         free: u64,
-    ) -> Option<Place> {
+    ) -> Option<LogPosition> {
         let ((last, _), _) = *self.places.back()?;
         let is_behind = slowest.is_some_and(|slowest| slowest < last);
         self.catches_up = sends_store || (self.catches_up && is_behind);
-        let bytes_max = if self.catches_up { BYTES_MAX_FOR_STORE } else { BYTES_MAX };
-        let bytes_max = bytes_max.min(free / PART_OF_FREE_BYTES);
+        let bytes_max = if self.catches_up { CATCH_UP_BYTES_MAX } else { RETAINED_BYTES_MAX };
+        let bytes_max = bytes_max.min(free / FREE_SPACE_DIVISOR);
         // A position's byte count includes later entries, so the remainder may appear to be 0.
         let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
@@ -128,8 +128,8 @@ mod tests {
     use super::*;
 
     /// Returns flush positions at `indexes`, for a log with `bytes` bytes per entry.
-    fn durable(indexes: &[u64], bytes: u64) -> Durable {
-        let mut durable = Durable::new(Retention { cut_after: 100, entries: 50 });
+    fn durable(indexes: &[u64], bytes: u64) -> FlushPoints {
+        let mut durable = FlushPoints::new(Retention { cut_after: 100, entries: 50 });
         for index in indexes {
             durable.push((*index, 1), index * bytes);
         }
@@ -142,29 +142,36 @@ mod tests {
         for index in [10, 20, 20] {
             places.push((index, 1), 20);
         }
-        assert_eq!(places.take_cut(1, Some(0), 20, false, 0), Some((20, 1)));
+        assert_eq!(places.take_truncation_point(1, Some(0), 20, false, 0), Some((20, 1)));
     }
 
     #[test]
     fn a_log_without_readers_is_cut_where_the_store_was_durable_before() {
         let mut places = durable(&[10, 20, 30], 1);
-        assert_eq!(places.take_cut(1, None, 30, false, u64::MAX), Some((20, 1)));
-        assert_eq!(places.take_cut(20, None, 30, false, u64::MAX), None);
+        assert_eq!(places.take_truncation_point(1, None, 30, false, u64::MAX), Some((20, 1)));
+        assert_eq!(places.take_truncation_point(20, None, 30, false, u64::MAX), None);
         places.push((40, 1), 40);
-        assert_eq!(places.take_cut(20, None, 40, false, u64::MAX), Some((30, 1)));
+        assert_eq!(places.take_truncation_point(20, None, 40, false, u64::MAX), Some((30, 1)));
     }
 
     #[test]
     fn entries_stay_for_members_that_are_slow() {
         let mut places = durable(&[20, 60, 100], 1);
-        assert_eq!(places.take_cut(1, Some(100), 100, false, u64::MAX), None, "it is short");
+        assert_eq!(
+            places.take_truncation_point(1, Some(100), 100, false, u64::MAX),
+            None,
+            "it is short"
+        );
         places.push((140, 1), 140);
         assert_eq!(
-            places.take_cut(1, Some(30), 140, false, u64::MAX),
+            places.take_truncation_point(1, Some(30), 140, false, u64::MAX),
             Some((20, 1)),
             "a member needs the rest"
         );
-        assert_eq!(places.take_cut(20, Some(140), 140, false, u64::MAX), Some((60, 1)));
+        assert_eq!(
+            places.take_truncation_point(20, Some(140), 140, false, u64::MAX),
+            Some((60, 1))
+        );
     }
 
     const MIB: u64 = 1 << 20;
@@ -172,7 +179,7 @@ mod tests {
     #[test]
     fn a_member_that_needs_too_much_gets_the_store_instead() {
         let cut = |sends_store| {
-            durable(&[100, 200, 300, 400], MIB).take_cut(
+            durable(&[100, 200, 300, 400], MIB).take_truncation_point(
                 1,
                 Some(5),
                 400 * MIB,
@@ -187,17 +194,23 @@ mod tests {
     #[test]
     fn entries_behind_the_store_stay_until_its_receiver_has_caught_up() {
         let mut places = durable(&[100, 200, 300, 400], MIB);
-        assert_eq!(places.take_cut(1, Some(100), 400 * MIB, true, u64::MAX), Some((100, 1)));
+        assert_eq!(
+            places.take_truncation_point(1, Some(100), 400 * MIB, true, u64::MAX),
+            Some((100, 1))
+        );
         places.push((500, 1), 500 * MIB);
         assert_eq!(
-            places.take_cut(100, Some(150), 500 * MIB, false, u64::MAX),
+            places.take_truncation_point(100, Some(150), 500 * MIB, false, u64::MAX),
             None,
             "it needs the rest"
         );
         places.push((600, 1), 600 * MIB);
-        assert_eq!(places.take_cut(100, Some(600), 600 * MIB, false, u64::MAX), Some((500, 1)));
+        assert_eq!(
+            places.take_truncation_point(100, Some(600), 600 * MIB, false, u64::MAX),
+            Some((500, 1))
+        );
         places.push((900, 1), 900 * MIB);
-        let cut = places.take_cut(500, Some(510), 900 * MIB, false, u64::MAX);
+        let cut = places.take_truncation_point(500, Some(510), 900 * MIB, false, u64::MAX);
         assert_eq!(cut, Some((600, 1)), "it falls behind anew");
     }
 
@@ -205,7 +218,7 @@ mod tests {
     fn a_disk_that_is_nearly_full_keeps_little_for_slow_members() {
         let cut = |slowest, free| {
             let mut places = durable(&[100, 200, 300, 400], MIB);
-            places.take_cut(1, slowest, 400 * MIB, true, free)
+            places.take_truncation_point(1, slowest, 400 * MIB, true, free)
         };
         assert_eq!(cut(Some(5), 4 << 30), None);
         assert_eq!(cut(Some(5), 800 * MIB), Some((200, 1)));
@@ -214,13 +227,16 @@ mod tests {
 
     #[test]
     fn what_the_log_had_at_the_start_counts_too() {
-        let mut places = Durable::new(Retention::default());
+        let mut places = FlushPoints::new(Retention::default());
         places.push((200, 1), 200 * MIB);
         places.push((210, 1), 201 * MIB);
-        assert_eq!(places.take_cut(1, Some(5), 201 * MIB, false, u64::MAX), None);
-        assert_eq!(places.take_cut(1, Some(5), 201 * MIB, false, 100 * MIB), Some((200, 1)));
+        assert_eq!(places.take_truncation_point(1, Some(5), 201 * MIB, false, u64::MAX), None);
+        assert_eq!(
+            places.take_truncation_point(1, Some(5), 201 * MIB, false, 100 * MIB),
+            Some((200, 1))
+        );
         places.push((220, 1), 202 * MIB);
-        assert_eq!(places.take_cut(200, Some(5), 202 * MIB, false, 100 * MIB), None);
+        assert_eq!(places.take_truncation_point(200, Some(5), 202 * MIB, false, 100 * MIB), None);
     }
 
     #[test]
@@ -231,7 +247,8 @@ mod tests {
                 let mut places = durable(&[], 1);
                 places.seed(index, cut, |_| Some(1));
                 places.push((index, 1), index - cut);
-                let place = places.take_cut(cut, slowest, index - cut, false, u64::MAX);
+                let place =
+                    places.take_truncation_point(cut, slowest, index - cut, false, u64::MAX);
                 cut = place.map_or(cut, |(index, _)| index);
                 assert!(index - cut <= 100 && (cut == 1 || index - cut >= 50), "{cut}..{index}");
             }

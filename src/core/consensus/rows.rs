@@ -35,7 +35,7 @@ pub const GENERATION_ROW: &[u8] = b"state";
 /// Why a log cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("raft log: {0}")]
-pub struct Damaged(pub(super) String);
+pub struct RaftLogError(pub(super) String);
 
 /// The cluster and the member that a log belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn identity(engine: &dyn Engine) -> Option<Identity> {
 ///
 /// # Errors
 /// A row that is missing or cannot be read.
-pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
+pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError> {
     let (cut, term) = read_pair(engine, b"cut")?;
     let row = |index: u64| engine.get(ENTRIES, &index.to_be_bytes());
     // The entries have no holes, so a binary search finds the last one.
@@ -73,7 +73,7 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
         return Ok((LogIndex(cut), Term(term)));
     };
     let entry = decode_entry(&last.to_be_bytes(), &value);
-    let entry = entry.map_err(|why| Damaged(format!("entry {last} cannot be read: {why}")))?;
+    let entry = entry.map_err(|why| RaftLogError(format!("entry {last} cannot be read: {why}")))?;
     Ok((LogIndex(last), Term(entry.term)))
 }
 
@@ -88,34 +88,34 @@ pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
 ///
 /// # Errors
 /// A row that is missing or cannot be read.
-pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Damaged> {
+pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), RaftLogError> {
     let Identity { cluster: former, member } =
         identity(engine).ok_or_else(|| missing(b"identity"))?;
     let mut ids = engine.get(META, b"former").unwrap_or_default().to_vec();
     ids.extend_from_slice(&former.0.to_be_bytes());
     let mut batch = Batch::default();
     batch.put(META, b"former", &ids);
-    batch.put(META, b"identity", &pair(cluster.0, member.0));
+    batch.put(META, b"identity", &encode_pair(cluster.0, member.0));
     engine.write_synced(batch);
     Ok(())
 }
 
 /// Estimates the memory that an entry uses, in bytes.
-pub(super) fn size(entry: &Entry) -> usize {
+pub(super) fn entry_memory_bytes(entry: &Entry) -> usize {
     // The payload, plus the struct and the key of its row.
     entry.data.len() + entry.context.len() + 48
 }
 
 /// Encodes two numbers as a row value, 8 bytes big-endian each.
-pub(super) fn pair(first: u64, second: u64) -> [u8; 16] {
+pub(super) fn encode_pair(first: u64, second: u64) -> [u8; 16] {
     (u128::from(first) << 64 | u128::from(second)).to_be_bytes()
 }
 
 /// Reads a metadata row that holds two numbers.
-pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), Damaged> {
+pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), RaftLogError> {
     let row = engine.get(META, key).ok_or_else(|| missing(key))?;
     let Ok(bytes) = <[u8; 16]>::try_from(row.as_ref()) else {
-        return Err(Damaged(format!("row {} has {} bytes, not 16", name(key), row.len())));
+        return Err(RaftLogError(format!("row {} has {} bytes, not 16", name(key), row.len())));
     };
     let (first, second) = bytes.split_at(8);
     let number = |half: &[u8]| u64::from_be_bytes(half.try_into().expect("half of 16 bytes is 8"));
@@ -123,7 +123,7 @@ pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), D
 }
 
 /// Reads the boot number, which increases each time the log is opened.
-pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
+pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, RaftLogError> {
     read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
 }
 
@@ -131,25 +131,25 @@ pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
 ///
 /// # Errors
 /// A row that cannot be read.
-pub fn generation(engine: &dyn Engine) -> Result<u64, Damaged> {
+pub fn generation(engine: &dyn Engine) -> Result<u64, RaftLogError> {
     Ok(read_number(engine, GENERATION_ROW)?.unwrap_or(0))
 }
 
-fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, Damaged> {
+fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, RaftLogError> {
     let Some(row) = engine.get(META, key) else { return Ok(None) };
     let bytes: Result<[u8; 8], _> = row.as_ref().try_into();
     let number = bytes.map(u64::from_be_bytes);
-    number.map(Some).map_err(|why| Damaged(format!("row {}: {why}", name(key))))
+    number.map(Some).map_err(|why| RaftLogError(format!("row {}: {why}", name(key))))
 }
 
 /// Reads term, vote and commit index.
-pub(super) fn read_hard_state(engine: &dyn Engine) -> Result<peer::HardState, Damaged> {
+pub(super) fn read_hard_state(engine: &dyn Engine) -> Result<peer::HardState, RaftLogError> {
     let row = engine.get(META, b"hard_state").ok_or_else(|| missing(b"hard_state"))?;
-    peer::HardState::decode(row).map_err(|why| Damaged(format!("row hard_state: {why}")))
+    peer::HardState::decode(row).map_err(|why| RaftLogError(format!("row hard_state: {why}")))
 }
 
-fn missing(key: &[u8]) -> Damaged {
-    Damaged(format!("row {} is missing", name(key)))
+fn missing(key: &[u8]) -> RaftLogError {
+    RaftLogError(format!("row {} is missing", name(key)))
 }
 
 fn name(key: &[u8]) -> String {

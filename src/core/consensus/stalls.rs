@@ -1,7 +1,7 @@
-//! [`Stalls`]: keeps a member that makes no progress from leading.
+//! [`StallPolicy`]: keeps a member that makes no progress from leading.
 //!
 //! raft judges a member by its messages, and a member still sends messages while its disk or its
-//! store hangs. So the caller reports the member's [`Condition`] with each tick.
+//! store hangs. So the caller reports the member's [`StallLevel`] with each tick.
 //!
 //! - A slow or stuck follower sets `reject` in its heartbeat responses. Stock etcd and earlier kat
 //!   releases ignore the field there, and always count as healthy.
@@ -16,15 +16,15 @@ use raft::{Raft, RawNode, StateRole};
 
 use super::followers::Followers;
 use super::log::Log;
-use super::succession::well_voters;
+use super::succession::healthy_voters;
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// Election timeouts by which a stuck member delays its campaign.
-const CAMPAIGN_DELAY: usize = 3;
+const CAMPAIGN_DELAY_TIMEOUTS: usize = 3;
 
 /// Whether a member is making progress with its work, as its watchdog measures it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Condition {
+pub(crate) enum StallLevel {
     /// The member makes progress, or is idle.
     #[default]
     Well,
@@ -36,8 +36,8 @@ pub(crate) enum Condition {
 
 /// The condition of this member, and what raft has done about it.
 #[derive(Debug, Default)]
-pub(super) struct Stalls {
-    pub(super) condition: Condition,
+pub(super) struct StallPolicy {
+    pub(super) condition: StallLevel,
     /// Ticks for which this stuck leader has tried to transfer leadership.
     yielding: usize,
     /// The target of the last attempt to transfer leadership.
@@ -46,24 +46,24 @@ pub(super) struct Stalls {
     delayed: usize,
 }
 
-impl Stalls {
+impl StallPolicy {
     /// Transfers leadership or delays a campaign if this member is stuck. Returns whether the
     /// caller should tick raft.
     pub(super) fn before_tick(&mut self, node: &mut RawNode<Log>, followers: &Followers) -> bool {
-        if self.condition != Condition::Stuck {
-            *self = Stalls { condition: self.condition, ..Stalls::default() };
+        if self.condition != StallLevel::Stuck {
+            *self = StallPolicy { condition: self.condition, ..StallPolicy::default() };
             return true;
         }
         if node.raft.state == StateRole::Leader {
-            self.give_up(node, followers);
+            self.yield_leadership(node, followers);
             return true;
         }
         (self.yielding, self.asked) = (0, None);
         !self.delays_campaign(&mut node.raft)
     }
 
-    fn give_up(&mut self, node: &mut RawNode<Log>, followers: &Followers) {
-        let well = well_voters(&node.raft, followers);
+    fn yield_leadership(&mut self, node: &mut RawNode<Log>, followers: &Followers) {
+        let well = healthy_voters(&node.raft, followers);
         if well.len() <= voters(&node.raft) / 2 {
             return;
         }
@@ -81,7 +81,7 @@ impl Stalls {
     fn delays_campaign(&mut self, raft: &mut Raft<Log>) -> bool {
         let due = raft.randomized_election_timeout();
         let delays = raft.election_elapsed + 1 >= due
-            && self.delayed < CAMPAIGN_DELAY * raft.election_timeout()
+            && self.delayed < CAMPAIGN_DELAY_TIMEOUTS * raft.election_timeout()
             && voters(raft) > 1;
         if delays {
             // The timeout has passed, so this member votes for others.
@@ -92,8 +92,8 @@ impl Stalls {
     }
 
     /// Sets `reject` in outgoing heartbeat responses, to report a stall to the leader.
-    pub(super) fn mark(&self, messages: &mut [Message]) {
-        if self.condition != Condition::Well {
+    pub(super) fn flag_heartbeat_responses(&self, messages: &mut [Message]) {
+        if self.condition != StallLevel::Well {
             for message in messages {
                 message.reject |= message.r#type() == MessageType::MsgHeartbeatResponse;
             }

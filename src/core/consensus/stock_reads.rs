@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// The length in bytes of kat's own ReadIndex contexts, which are already unique.
-const OWN_BYTES: usize = 24;
+const KAT_CONTEXT_BYTES: usize = 24;
 /// The length in bytes of the prefix for etcd's contexts: member id, boot number, a counter, and
 /// one byte that makes the result longer than kat's own contexts.
-const PREFIX_BYTES: usize = OWN_BYTES + 1;
+const PREFIX_BYTES: usize = KAT_CONTEXT_BYTES + 1;
 
 /// The number of ReadIndex requests from stock etcd that this member has prefixed since it started.
 #[derive(Default)]
@@ -19,9 +19,9 @@ pub(super) struct StockReads(u64);
 
 impl StockReads {
     /// Prefixes the context of a read request that a leader has received from stock etcd.
-    pub(super) fn wrap(&mut self, (member, boot): (u64, u64), message: &mut Message) {
+    pub(super) fn add_context_prefix(&mut self, (member, boot): (u64, u64), message: &mut Message) {
         if let Some(context) = context(message, MessageType::MsgReadIndex)
-            && context.len() != OWN_BYTES
+            && context.len() != KAT_CONTEXT_BYTES
         {
             self.0 += 1;
             let prefix = [member, boot, self.0].map(u64::to_be_bytes).concat();
@@ -31,7 +31,7 @@ impl StockReads {
 }
 
 /// Removes the prefix from the context of a ReadIndex response. Other messages are unchanged.
-pub(super) fn unwrap(mut message: Message) -> Message {
+pub(super) fn strip_context_prefix(mut message: Message) -> Message {
     if let Some(context) = context(&mut message, MessageType::MsgReadIndexResp)
         && context.len() >= PREFIX_BYTES
     {
@@ -60,13 +60,13 @@ mod tests {
         let mut reads = StockReads::default();
         let [mut first, mut second, mut own] = [&[7; 8][..], &[7; 8], &[7; 24]].map(request);
         for message in [&mut first, &mut second, &mut own] {
-            reads.wrap((1, 1), message);
+            reads.add_context_prefix((1, 1), message);
         }
         assert_ne!(first, second);
         assert_eq!(own, request(&[7; 24]));
         for (mut response, length) in [(first, 8), (own, 24)] {
             response.set_type(MessageType::MsgReadIndexResp);
-            assert_eq!(unwrap(response).entries[0].data, vec![7; length]);
+            assert_eq!(strip_context_prefix(response).entries[0].data, vec![7; length]);
         }
     }
 }

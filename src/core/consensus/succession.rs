@@ -1,5 +1,6 @@
 //! Chooses the next leader for a leadership transfer ([`successor`]), and shortens the election
-//! timeout when the leader's process has exited ([`hurry`]) or a member starts ([`advance`]).
+//! timeout when the leader's process has exited ([`expedite_election`]) or a member starts
+//! ([`shorten_first_timeout`]).
 //!
 //! raft waits for an election timeout because a silent leader may only be slow. But when a process
 //! has exited, its operating system refuses connections at once.
@@ -12,12 +13,12 @@ use kat_proto::ids::MemberId;
 
 /// The minimum number of ticks without a message from the leader before a voter campaigns. A live
 /// leader sends a heartbeat at every tick.
-const SILENT_TICKS: usize = 2;
+const LEADER_SILENCE_TICKS_MIN: usize = 2;
 
 /// Counts most of an election timeout as passed, for a member that has just started. If the
 /// cluster has a leader, the other voters refuse the pre-vote, and nothing changes.
-pub(super) fn advance(raft: &mut Raft<Log>) {
-    raft.election_elapsed = raft.election_timeout().saturating_sub(SILENT_TICKS);
+pub(super) fn shorten_first_timeout(raft: &mut Raft<Log>) {
+    raft.election_elapsed = raft.election_timeout().saturating_sub(LEADER_SILENCE_TICKS_MIN);
 }
 
 /// Ends the election timeout early if `gone` was the leader, and returns whether it was.
@@ -25,13 +26,13 @@ pub(super) fn advance(raft: &mut Raft<Log>) {
 /// - Normally the voters campaign one after the other, to avoid a split vote. A voter with a short
 ///   randomized timeout campaigns sooner, at its next tick at the earliest.
 /// - If the leader is alive after all, its next heartbeat resets the timeout.
-pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
+pub(super) fn expedite_election(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     if raft.leader_id != gone.0 || raft.state == StateRole::Leader {
         return false;
     }
     let voters = raft.prs().conf().voters().ids();
     let before = voters.iter().filter(|id| *id < raft.id && *id != gone.0).count();
-    let due = raft.randomized_election_timeout().saturating_sub(SILENT_TICKS + before);
+    let due = raft.randomized_election_timeout().saturating_sub(LEADER_SILENCE_TICKS_MIN + before);
     // Until the minimum election timeout has elapsed, a follower refuses to vote.
     raft.election_elapsed = due.max(raft.election_timeout()).max(raft.election_elapsed);
     true
@@ -50,8 +51,8 @@ pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<Membe
 }
 
 /// Returns the other voters that respond to this leader and are healthy, the best successor last.
-pub(super) fn well_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
-    answering_voters(raft, followers).into_iter().filter(|id| followers.is_well(*id)).collect()
+pub(super) fn healthy_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
+    answering_voters(raft, followers).into_iter().filter(|id| followers.is_healthy(*id)).collect()
 }
 
 /// Returns the other voters that respond to this leader, the best successor last.
@@ -62,7 +63,7 @@ fn answering_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
     });
     let mut able: Vec<_> = able.collect();
     able.sort_by_key(|(id, progress)| {
-        let state = (followers.is_reachable(**id), followers.is_well(**id));
+        let state = (followers.is_reachable(**id), followers.is_healthy(**id));
         (state, progress.recent_active, progress.matched, **id)
     });
     able.into_iter().map(|(id, _)| *id).collect()

@@ -5,14 +5,16 @@ use std::ops::ControlFlow;
 use prost::Message as _;
 
 use super::codec;
-use super::committed::Committed;
-use super::rows::{Damaged, ENTRIES, Identity, META, decode_entry, pair, read_hard_state};
+use super::committed::CommittedEntry;
+use super::rows::{
+    ENTRIES, Identity, META, RaftLogError, decode_entry, encode_pair, read_hard_state,
+};
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::peer;
 
 /// The bytes of entries that an import writes to the engine in one batch.
-const BATCH_BYTES: usize = 2 << 20;
+const IMPORT_BATCH_BYTES: usize = 2 << 20;
 
 /// The key of the row which records that this member may not go back to etcd.
 const NO_WAY_BACK: &[u8] = b"no_way_back";
@@ -22,7 +24,7 @@ const NO_WAY_BACK: &[u8] = b"no_way_back";
 /// # Errors
 /// The entry is malformed, or has an unknown type.
 pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
-    Ok(Committed::from_raft(codec::entry_to_raft(entry)?).data)
+    Ok(CommittedEntry::from_raft(codec::entry_to_raft(entry)?).data)
 }
 
 /// Writes and syncs a new log, whose entries follow the index and term in `cut`.
@@ -40,12 +42,12 @@ pub(crate) fn import<E>(
     for entry in entries {
         let entry = entry?;
         batch.put(ENTRIES, &entry.index.to_be_bytes(), &entry.encode_to_vec());
-        if batch.bytes() >= BATCH_BYTES {
+        if batch.bytes() >= IMPORT_BATCH_BYTES {
             engine.write(std::mem::take(&mut batch));
         }
     }
-    batch.put(META, b"identity", &pair(identity.cluster.0, identity.member.0));
-    batch.put(META, b"cut", &pair(cut.0.0, cut.1.0));
+    batch.put(META, b"identity", &encode_pair(identity.cluster.0, identity.member.0));
+    batch.put(META, b"cut", &encode_pair(cut.0.0, cut.1.0));
     batch.put(META, b"boot", &0u64.to_be_bytes());
     batch.put(META, b"hard_state", &hard_state.encode_to_vec());
     engine.write_synced(batch);
@@ -56,7 +58,7 @@ pub(crate) fn import<E>(
 ///
 /// # Errors
 /// The first error that `visit` returns, or a row that is missing or cannot be read.
-pub(crate) fn export<E: From<Damaged>>(
+pub(crate) fn export<E: From<RaftLogError>>(
     engine: &dyn Engine,
     after: LogIndex,
     mut visit: impl FnMut(peer::Entry) -> Result<(), E>,
@@ -66,15 +68,15 @@ pub(crate) fn export<E: From<Damaged>>(
         last += 1;
         outcome = match decode_entry(key, row) {
             Ok(entry) if entry.index == last => visit(codec::entry_from_raft(&entry)),
-            Ok(_) => Err(Damaged(format!("entry {last} is missing")).into()),
-            Err(why) => Err(Damaged(format!("entry {last} cannot be read: {why}")).into()),
+            Ok(_) => Err(RaftLogError(format!("entry {last} is missing")).into()),
+            Err(why) => Err(RaftLogError(format!("entry {last} cannot be read: {why}")).into()),
         };
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     outcome?;
     let mut hard_state = read_hard_state(engine)?;
     if hard_state.commit > last {
-        return Err(Damaged(format!("entry {} is missing", last + 1)).into());
+        return Err(RaftLogError(format!("entry {} is missing", last + 1)).into());
     }
     // The commit index is written lazily.
     hard_state.commit = hard_state.commit.max(after.0);

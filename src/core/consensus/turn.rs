@@ -2,7 +2,7 @@
 
 use raft::{Raft, StateRole};
 
-use super::committed::Committed;
+use super::committed::CommittedEntry;
 use super::fetch::Fetch;
 use super::log::Log;
 use super::write::LogWrite;
@@ -38,7 +38,7 @@ pub struct Turn {
     /// Writes for the log on disk, in order.
     pub writes: Vec<LogWrite>,
     /// Committed entries for the store to apply, in order.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// The results of ReadIndex requests.
     pub reads: Vec<ReadReady>,
     /// Entries to read from the log's disk, for [`super::Core::on_fetched`].

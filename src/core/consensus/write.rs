@@ -5,12 +5,12 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
 
 use super::codec;
-use super::rows::{ENTRIES, GENERATION_ROW, META, pair, size};
+use super::rows::{ENTRIES, GENERATION_ROW, META, encode_pair, entry_memory_bytes};
 use crate::engine::{Batch, Engine};
 use kat_proto::kat::peer;
 
 /// The memory, in bytes, of a queued log write and its acknowledgement, without its entries.
-const WRITE_OVERHEAD: usize = 1 << 10;
+const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The changes to the log on disk that one raft `Ready` requires.
 #[derive(Debug, Default)]
@@ -41,18 +41,18 @@ pub(super) struct Restore {
 impl LogWrite {
     /// Returns the bytes of this write's entries, which the writer uses to size its batches.
     pub fn bytes(&self) -> usize {
-        self.entries.iter().map(size).sum()
+        self.entries.iter().map(entry_memory_bytes).sum()
     }
 
     /// Returns the memory, in bytes, that this write uses while it is queued.
     pub fn weight(&self) -> usize {
-        self.bytes() + WRITE_OVERHEAD
+        self.bytes() + WRITE_OVERHEAD_BYTES
     }
 }
 
 /// The result of writing a batch to the log, to be passed to `Core::on_persisted`.
 #[derive(Debug, Default)]
-pub struct Persisted {
+pub struct PersistedWrites {
     pub(super) number: u64,
     pub(super) last: Option<(u64, u64)>,
     /// Messages that waited for these writes, and may be sent now.
@@ -66,9 +66,9 @@ pub struct Persisted {
 }
 
 /// Writes all `writes` to the log in one batch, with one sync if any of them must be durable.
-pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
+pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
     let mut batch = Batch::default();
-    let mut persisted = Persisted::default();
+    let mut persisted = PersistedWrites::default();
     let (mut hard_state, mut cut) = (None, None);
     batch.reserve(writes.iter().map(LogWrite::bytes).sum::<usize>() + 64);
     for write in writes {
@@ -81,7 +81,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             // One batch, so that a crash leaves either the old log with the old store, or an empty
             // log with the new store.
             batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
-            batch.put(META, b"cut", &pair(place.0, place.1));
+            batch.put(META, b"cut", &encode_pair(place.0, place.1));
             batch.put(META, GENERATION_ROW, &generation.to_be_bytes());
             persisted.is_restored = true;
             persisted.last = None;
@@ -95,10 +95,10 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             persisted.last = Some((entry.index, entry.term));
         }
         if let Some((commit, term)) = write.abandoned {
-            batch.put(META, b"abandoned", &pair(commit, term));
+            batch.put(META, b"abandoned", &encode_pair(commit, term));
         }
         if let Some((index, term)) = write.cut {
-            batch.put(META, b"cut", &pair(index, term));
+            batch.put(META, b"cut", &encode_pair(index, term));
             // After a crash, the log must not look for entries that were discarded.
             persisted.synced = true;
             cut = Some(index);

@@ -17,10 +17,10 @@ use rustix::io::{DupFlags, dup3};
 /// The error for a path that no longer names the directory that was opened.
 #[derive(Debug, thiserror::Error)]
 #[error("directory changed: {} is not the directory that this process opened", .0.display())]
-pub struct Changed(pub(super) PathBuf);
+pub struct DirectoryChanged(pub(super) PathBuf);
 
-impl From<Changed> for io::Error {
-    fn from(changed: Changed) -> io::Error {
+impl From<DirectoryChanged> for io::Error {
+    fn from(changed: DirectoryChanged) -> io::Error {
         io::Error::other(changed)
     }
 }
@@ -40,21 +40,21 @@ impl Directory {
     pub(super) fn open(path: &Path, via: &Path) -> io::Result<Directory> {
         let descriptor = open(via)?;
         let stable = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
-        let works = fs::metadata(&stable).is_ok_and(|found| is_same(&found, &descriptor));
+        let works = fs::metadata(&stable).is_ok_and(|found| is_same_inode(&found, &descriptor));
         let stable = if works { stable } else { path.to_owned() };
         Ok(Directory { path: path.to_owned(), stable, descriptor: descriptor.into() })
     }
 
     /// Checks that the path still names this directory. A directory that was deleted and not
     /// replaced passes: that case is handled as a loss of files.
-    pub fn check(&self) -> Result<(), Changed> {
+    pub fn check(&self) -> Result<(), DirectoryChanged> {
         let descriptor = self.descriptor.read();
         let has_changed = match fs::metadata(&self.path) {
-            Ok(found) => !is_same(&found, &descriptor),
+            Ok(found) => !is_same_inode(&found, &descriptor),
             Err(why) if why.kind() == ErrorKind::NotFound => !self.is_deleted(&descriptor),
             Err(why) => why.kind() == ErrorKind::NotADirectory,
         };
-        if has_changed { Err(Changed(self.path.clone())) } else { Ok(()) }
+        if has_changed { Err(DirectoryChanged(self.path.clone())) } else { Ok(()) }
     }
 
     /// Recreates the directory if it was deleted. Fails if another program has created it first.
@@ -75,7 +75,7 @@ impl Directory {
     }
 
     /// Replaces the `/proc/self/fd/N` path in a message with the configured path.
-    pub(super) fn shown(&self, text: &str) -> String {
+    pub(super) fn with_configured_path(&self, text: &str) -> String {
         text.replace(&*self.stable.to_string_lossy(), &self.path.to_string_lossy())
     }
 }
@@ -86,7 +86,7 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
 
 /// Returns whether `found` and the descriptor are the same inode. True also if `fstat` fails, so
 /// that a failed file system is not reported as a changed directory.
-fn is_same(found: &Metadata, descriptor: &OwnedFd) -> bool {
+fn is_same_inode(found: &Metadata, descriptor: &OwnedFd) -> bool {
     let own = fstat(descriptor).ok();
     own.is_none_or(|own| (own.st_dev, own.st_ino) == (found.dev(), found.ino()))
 }

@@ -1,4 +1,4 @@
-//! [`Durable`]: a file beside the raft log that says how far the log was synced.
+//! [`SyncedEndFile`]: a file beside the raft log that says how far the log was synced.
 //!
 //! A log whose end the disk has lost looks like a log with a torn write. This file distinguishes
 //! the two. Another thread writes it after the log's fsync, so it is a lower bound. It remains a
@@ -20,32 +20,32 @@ use super::synced::sync_directory;
 
 /// The name of the file that records the log's synced position. It sorts before the segments, so a
 /// copy of a directory that is in use usually reads it first.
-pub(super) const NAME: &str = "durable";
-const SECTOR: usize = 512;
+pub(super) const DURABLE_FILE_NAME: &str = "durable";
+const SECTOR_BYTES: usize = 512;
 /// The most bytes that are read from the file: far more than a log's metadata rows need.
-const BYTES_MAX: u64 = 1 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The position up to which the raft log is known to be synced, as stored in the file `durable`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Durable {
+pub(super) struct SyncedEndFile {
     /// The last synced sequence number of a log on RocksDB.
     #[prost(uint64, tag = "1")]
     pub(super) sequence: u64,
     /// The synced position of a log in segments; `None` for a log on RocksDB.
     #[prost(message, optional, tag = "2")]
-    pub(super) position: Option<Position>,
+    pub(super) position: Option<SyncedPosition>,
     /// Set by a clean shutdown: a checksum of RocksDB files that every later startup changes, in
     /// any release. While the checksum matches, the log has no records after the recorded position.
     #[prost(fixed32, optional, tag = "3")]
     pub(super) stopped: Option<u32>,
     /// Set by a clean shutdown of a log on RocksDB: the log's last key and its metadata rows.
     #[prost(message, optional, tag = "4")]
-    pub(super) summary: Option<Position>,
+    pub(super) summary: Option<SyncedPosition>,
 }
 
 /// The synced end of a log in segments, with the data needed to skip damage before that point.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Position {
+pub(super) struct SyncedPosition {
     #[prost(uint64, tag = "1")]
     pub(super) segment: u64,
     /// The salt of `segment`. If the file has a different salt, the log was recreated.
@@ -59,12 +59,12 @@ pub(super) struct Position {
     pub(super) last_key: u64,
     /// All metadata rows: the rows of every column family but the first.
     #[prost(message, repeated, tag = "5")]
-    pub(super) small: Vec<SmallRow>,
+    pub(super) small: Vec<MetadataRow>,
 }
 
 /// A metadata row of the raft log: a row of any column family but the first.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct SmallRow {
+pub(super) struct MetadataRow {
     #[prost(uint32, tag = "1")]
     pub(super) family: u32,
     #[prost(bytes = "vec", tag = "2")]
@@ -73,31 +73,35 @@ pub(super) struct SmallRow {
     pub(super) value: Vec<u8>,
 }
 
-impl Durable {
+impl SyncedEndFile {
     /// Reads the file from a log's directory. Returns `None` if it is missing or invalid.
-    pub(super) fn read(directory: &Path) -> Option<Durable> {
+    pub(super) fn read(directory: &Path) -> Option<SyncedEndFile> {
         let mut bytes = Vec::new();
-        File::open(directory.join(NAME)).ok()?.take(BYTES_MAX).read_to_end(&mut bytes).ok()?;
-        let durable = Durable::decode_length_delimited(bytes.get(4..)?).ok()?;
-        bytes.starts_with(&durable.framed()).then_some(durable)
+        File::open(directory.join(DURABLE_FILE_NAME))
+            .ok()?
+            .take(FILE_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .ok()?;
+        let durable = SyncedEndFile::decode_length_delimited(bytes.get(4..)?).ok()?;
+        bytes.starts_with(&durable.encode_with_checksum()).then_some(durable)
     }
 
     /// Writes and fsyncs the file, unless it already has these contents.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        let before = Durable::read(directory);
+        let before = SyncedEndFile::read(directory);
         if before.as_ref() == Some(self) {
             return Ok(());
         }
-        let mut bytes = self.framed();
-        bytes.resize(bytes.len().next_multiple_of(SECTOR), 0);
-        let path = directory.join(NAME);
+        let mut bytes = self.encode_with_checksum();
+        bytes.resize(bytes.len().next_multiple_of(SECTOR_BYTES), 0);
+        let path = directory.join(DURABLE_FILE_NAME);
         let file = pinned::open(&path, |it| it.create(true).truncate(false))?;
         file.write_all_at(&bytes, 0)?;
         file.sync_data()?;
         if before.is_none() { sync_directory(directory) } else { Ok(()) }
     }
 
-    fn framed(&self) -> Vec<u8> {
+    fn encode_with_checksum(&self) -> Vec<u8> {
         let message = self.encode_length_delimited_to_vec();
         [&crc32c(&message).to_le_bytes()[..], &message].concat()
     }

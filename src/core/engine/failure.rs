@@ -20,9 +20,9 @@ thread_local! {
 
 /// The latest panics with a cause, the newest first. Their payload stays a `String`, which tokio
 /// and the hook of an embedding program can print.
-static RAISED: Mutex<Vec<Panic>> = Mutex::new(Vec::new());
-/// The capacity of `RAISED`. A further panic replaces the oldest.
-const RAISED_MAX: usize = 64;
+static RECENT_PANICS: Mutex<Vec<Panic>> = Mutex::new(Vec::new());
+/// The capacity of `RECENT_PANICS`. A further panic replaces the oldest.
+const RECENT_PANICS_MAX: usize = 64;
 
 /// The reason for which a member has crashed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,20 +72,20 @@ impl Panic {
     pub fn of(payload: &(dyn Any + Send)) -> Panic {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        let typed = RAISED.lock().iter().find(|raised| Some(&*raised.text) == text).cloned();
+        let typed = RECENT_PANICS.lock().iter().find(|raised| Some(&*raised.text) == text).cloned();
         typed.unwrap_or_else(|| Cause::Other.with(text.unwrap_or("no reason")))
     }
 
     /// Records the cause, and panics with the text.
     pub(crate) fn raise(self) -> ! {
-        RAISED.lock().insert(0, self.clone());
-        RAISED.lock().truncate(RAISED_MAX);
+        RECENT_PANICS.lock().insert(0, self.clone());
+        RECENT_PANICS.lock().truncate(RECENT_PANICS_MAX);
         panic!("{}", self.text)
     }
 }
 
 /// The payload that carries a failure to [`tolerate`].
-struct Tolerated(Panic);
+struct ToleratedPanic(Panic);
 
 /// Runs read-only work, and returns an engine failure as an error instead of stopping the member.
 ///
@@ -95,7 +95,7 @@ pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
     let before = TOLERATES.replace(true);
     let done = catch_unwind(AssertUnwindSafe(read));
     TOLERATES.set(before);
-    done.map_err(|payload| match payload.downcast::<Tolerated>() {
+    done.map_err(|payload| match payload.downcast::<ToleratedPanic>() {
         Ok(failure) => failure.0,
         Err(other) => resume_unwind(other),
     })
@@ -133,7 +133,7 @@ impl Failure {
     pub(super) fn raise_as(&self, panic: Panic) -> ! {
         if TOLERATES.get() {
             // This does not run the panic hook, which ends the process.
-            resume_unwind(Box::new(Tolerated(panic)));
+            resume_unwind(Box::new(ToleratedPanic(panic)));
         }
         self.0.get_or_init(|| panic.clone());
         panic.raise()

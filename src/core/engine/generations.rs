@@ -108,7 +108,7 @@ impl RocksGenerations {
     pub fn guard(&self) {
         // Opening or removing a large store takes seconds, and the caller has other duties.
         let Some(opened) = self.opened.try_lock() else { return };
-        opened.values().filter_map(Weak::upgrade).for_each(|engine| engine.guard());
+        opened.values().filter_map(Weak::upgrade).for_each(|engine| engine.check_lost_files());
     }
 
     /// Opens a generation like [`Generations::open`], in a temporary copy of a damaged member's
@@ -121,7 +121,7 @@ impl RocksGenerations {
     }
 
     /// Returns whether a generation is damaged or missing, and has a saved copy to replace it.
-    fn needs_copy(&self, generation: u64) -> bool {
+    fn needs_rescue_copy(&self, generation: u64) -> bool {
         let directory = self.directory(generation);
         let verified = || Rocks::inspect(&directory, self.options)?.verify();
         saved::path(&directory).exists() && verified().is_err()
@@ -133,7 +133,7 @@ impl RocksGenerations {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
         let number = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
-            match name.trim_end_matches(saved::SAVED).strip_prefix(self.name)? {
+            match name.trim_end_matches(saved::SAVED_SUFFIX).strip_prefix(self.name)? {
                 "" => Some(0),
                 later => later.strip_prefix('.')?.parse().ok(),
             }
@@ -164,7 +164,8 @@ impl Generations for RocksGenerations {
         // The lock is held throughout, so that `retain` cannot remove a directory being opened.
         let mut opened = self.opened.lock();
         let directory = self.directory(generation);
-        let adopted = if self.needs_copy(generation) { saved::adopt(&directory) } else { Ok(()) };
+        let adopted =
+            if self.needs_rescue_copy(generation) { saved::adopt(&directory) } else { Ok(()) };
         let cleared = adopted.and_then(|()| saved::remove(&directory));
         cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
         let engine = Arc::new(Rocks::open(&directory, self.options)?);
@@ -177,7 +178,7 @@ impl Generations for RocksGenerations {
 
     fn inspect(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         let own = self.directory(generation);
-        let directory = if self.needs_copy(generation) { saved::path(&own) } else { own };
+        let directory = if self.needs_rescue_copy(generation) { saved::path(&own) } else { own };
         Ok(Arc::new(Rocks::inspect(&directory, self.options)?))
     }
 
@@ -212,7 +213,7 @@ impl Generations for RocksGenerations {
         let parent = kept.join(self.parent.file_name().unwrap_or_default());
         let (new, copy) = (parent.join("new"), parent.join(self.name));
         saved::remove_directory(&new).and_then(|()| pinned::create_dir_all(&parent))?;
-        engine.ok_or(io::ErrorKind::NotFound)?.link_to(&pinned::resolve(&new)?)?;
+        engine.ok_or(io::ErrorKind::NotFound)?.checkpoint_to(&pinned::resolve(&new)?)?;
         saved::remove_directory(&copy).and_then(|()| pinned::rename(new, copy))?;
         [&parent, &kept, &self.parent].into_iter().try_for_each(|it| sync_directory(it))
     }

@@ -64,19 +64,19 @@ impl Memory {
 }
 
 impl Inner {
-    fn take(&mut self, batch: Batch) {
-        change(&mut self.rows, &batch);
+    fn write_unsynced(&mut self, batch: Batch) {
+        apply_batch(&mut self.rows, &batch);
         self.unsynced.push(batch);
     }
 
     fn sync(&mut self) {
         for batch in self.unsynced.drain(..) {
-            change(&mut self.durable, &batch);
+            apply_batch(&mut self.durable, &batch);
         }
     }
 }
 
-fn change(rows: &mut Rows, batch: &Batch) {
+fn apply_batch(rows: &mut Rows, batch: &Batch) {
     for (family, change) in batch.changes() {
         let rows = &mut rows[usize::from(family.0)];
         match change {
@@ -123,13 +123,13 @@ impl Engine for Memory {
     }
 
     fn write(&self, batch: Batch) {
-        self.lock().take(batch);
+        self.lock().write_unsynced(batch);
     }
 
     fn write_synced(&self, batch: Batch) {
         assert!(self.wal, "an engine without a write-ahead log is flushed");
         let mut inner = self.lock();
-        inner.take(batch);
+        inner.write_unsynced(batch);
         inner.sync();
     }
 
@@ -150,11 +150,11 @@ impl Engine for Memory {
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
-        Box::new(Copied(self.lock().rows.clone()))
+        Box::new(FrozenCopy(self.lock().rows.clone()))
     }
 
     fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
-        Some(Box::new(Copied(self.lock().rows.clone())))
+        Some(Box::new(FrozenCopy(self.lock().rows.clone())))
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -179,13 +179,13 @@ pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Froze
         });
         rows
     };
-    Box::new(Copied(families.iter().map(rows).collect()))
+    Box::new(FrozenCopy(families.iter().map(rows).collect()))
 }
 
 /// A point-in-time copy of all rows, in memory.
-struct Copied(Rows);
+struct FrozenCopy(Rows);
 
-impl Frozen for Copied {
+impl Frozen for FrozenCopy {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.0[usize::from(family.0)].get(key).cloned()
     }

@@ -14,11 +14,11 @@
 use std::ops::Range;
 
 /// The minimum number of SST files in one merge.
-const TABLES_MIN: usize = 16;
+const RUN_TABLES_MIN: usize = 16;
 /// The maximum number of SST files in one merge. The flusher waits until they are deleted.
-const TABLES_MAX: usize = 2048;
+const RUN_TABLES_MAX: usize = 2048;
 /// The maximum total size of the SST files in one run, in bytes.
-const BYTES_MAX: u64 = 16 << 20;
+const RUN_BYTES_MAX: u64 = 16 << 20;
 
 /// The most bytes that one merge may rewrite: the run, and the tables it overlaps on other levels.
 const REWRITTEN_BYTES_MAX: u64 = 128 << 20;
@@ -69,7 +69,7 @@ fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
                 deletions: 0,
             });
         }
-        from += run.start + run.len() / TABLES_MIN;
+        from += run.start + run.len() / RUN_TABLES_MIN;
     }
 }
 
@@ -96,15 +96,15 @@ fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'
 
 /// Returns the index range of the first mergeable run, given the sizes of adjacent tables.
 fn find_run(sizes: &[u64]) -> Option<Range<usize>> {
-    for start in 0..(sizes.len() + 1).saturating_sub(TABLES_MIN) {
+    for start in 0..(sizes.len() + 1).saturating_sub(RUN_TABLES_MIN) {
         let (mut count, mut bytes) = (0, 0);
-        for size in sizes[start..].iter().take(TABLES_MAX) {
-            if bytes + size > BYTES_MAX {
+        for size in sizes[start..].iter().take(RUN_TABLES_MAX) {
+            if bytes + size > RUN_BYTES_MAX {
                 break;
             }
             (count, bytes) = (count + 1, bytes + size);
         }
-        if count >= TABLES_MIN && 2 * sizes[start] <= bytes {
+        if count >= RUN_TABLES_MIN && 2 * sizes[start] <= bytes {
             return Some(start..start + count);
         }
     }

@@ -58,10 +58,10 @@ pub use self::generations::{
     Generations, MemoryGenerations, RocksGenerations, SUPERSEDED, room_to_keep,
 };
 pub use self::memory::Memory;
-pub use self::raft_log::{Guarded, RaftLog};
+pub use self::raft_log::{LogFileState, RaftLog};
 pub use self::reports::{CHECK_MOUNT, engine_failure};
 pub use self::rocks::Rocks;
-pub use self::scrub::{Flaw, Throttle};
+pub use self::scrub::{ScrubError, Throttle};
 pub use self::space::{Space, free_bytes};
 
 /// The result of [`Engine::span_room`]: whether the disk has space to rewrite a key range.
@@ -250,9 +250,9 @@ pub trait Engine: Send + Sync {
     /// Reads all files from the disk and checks them, while reads and writes continue.
     ///
     /// # Errors
-    /// [`Flaw`]. Damage causes no panic here.
+    /// [`ScrubError`]. Damage causes no panic here.
     #[doc(hidden)]
-    fn scrub(&self, _throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    fn scrub(&self, _throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         Ok(())
     }
 
@@ -309,3 +309,7 @@ pub trait Frozen {
         panic!("{why}")
     }
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{LogFileState as Guarded, ScrubError as Flaw};

@@ -16,8 +16,8 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statvfs, statx};
 
-pub use super::directory::Changed;
 use super::directory::Directory;
+pub use super::directory::DirectoryChanged;
 
 static PINS: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
 
@@ -25,23 +25,23 @@ static PINS: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
 pub type Pin = Arc<Directory>;
 
 /// A path that leads into the pinned directory for as long as this value lives.
-pub struct Resolved {
+pub struct PinnedPath {
     path: PathBuf,
     pin: Option<Pin>,
 }
 
-impl Resolved {
+impl PinnedPath {
     /// Replaces the `/proc/self/fd/N` path in an error with the configured path. Errors of
     /// `tempfile` include the path.
     pub fn explain(&self, why: io::Error) -> io::Error {
         match self.pin.as_ref().filter(|_| why.get_ref().is_some()) {
-            Some(pin) => io::Error::new(why.kind(), pin.shown(&why.to_string())),
+            Some(pin) => io::Error::new(why.kind(), pin.with_configured_path(&why.to_string())),
             None => why,
         }
     }
 }
 
-impl Deref for Resolved {
+impl Deref for PinnedPath {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -52,17 +52,17 @@ impl Deref for Resolved {
 /// Remembers the identity of a backup or archive directory between uses. Unlike a [`Pin`], it holds
 /// no descriptor, so the operator can unmount the disk.
 #[derive(Clone, Debug, Default)]
-pub struct Bookmark(Arc<Mutex<Option<Place>>>);
+pub struct DirectoryBookmark(Arc<Mutex<Option<DirectoryIdentity>>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct DirectoryIdentity {
     /// The device, mount ID and file system ID of the directory, or of its nearest existing
     /// ancestor. A later mount can reuse the first two.
     mount: [u64; 3],
     inode: Option<u64>,
 }
 
-impl Bookmark {
+impl DirectoryBookmark {
     /// Checks that a path names the same directory as at the last call, and pins the directory if
     /// it exists. A different directory passes if `is_own` finds this member's files there, or if
     /// it is new, empty and on the same mount.
@@ -70,28 +70,28 @@ impl Bookmark {
         check(path)?;
         let pin = path.is_dir().then(|| pin(path)).transpose()?;
         let mut last = self.0.lock();
-        let now = Place::of(path)?;
+        let now = DirectoryIdentity::of(path)?;
         let is_empty = || !fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
-        let follows = |last: Place| {
+        let follows = |last: DirectoryIdentity| {
             last == now || last.mount == now.mount && (last.inode.is_none() || is_empty())
         };
         if !last.is_none_or(follows) && !is_own() {
-            return Err(Changed(path.to_owned()).into());
+            return Err(DirectoryChanged(path.to_owned()).into());
         }
         *last = Some(now);
         Ok(pin)
     }
 }
 
-impl Place {
-    fn of(path: &Path) -> io::Result<Place> {
+impl DirectoryIdentity {
+    fn of(path: &Path) -> io::Result<DirectoryIdentity> {
         let existing = path.ancestors().find(|it| it.exists()).unwrap_or(Path::new("."));
         let found = fs::metadata(existing)?;
         // Bind mounts share a device. Linux reports the mount ID from 5.8 on.
         let mount = statx(CWD, existing, AtFlags::empty(), StatxFlags::MNT_ID);
         let id = statvfs(existing).map_or(0, |it| it.f_fsid);
         let mount = [found.dev(), mount.map_or(0, |it| it.stx_mnt_id), id];
-        Ok(Place { mount, inode: (existing == path).then(|| found.ino()) })
+        Ok(DirectoryIdentity { mount, inode: (existing == path).then(|| found.ino()) })
     }
 }
 
@@ -109,12 +109,12 @@ pub fn pin(path: &Path) -> io::Result<Pin> {
 }
 
 /// Checks that the pinned directory above a path, if there is one, has not been replaced.
-pub fn check(path: &Path) -> Result<(), Changed> {
+pub fn check(path: &Path) -> Result<(), DirectoryChanged> {
     find(path).map_or(Ok(()), |pin| pin.check())
 }
 
 /// Returns the path to use for creating, renaming or removing `path` within its pinned parent.
-pub fn resolve(path: &Path) -> io::Result<Resolved> {
+pub fn resolve(path: &Path) -> io::Result<PinnedPath> {
     check(path)?;
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return inside(path) };
     let mut resolved = inside(parent)?;
@@ -123,13 +123,13 @@ pub fn resolve(path: &Path) -> io::Result<Resolved> {
 }
 
 /// Returns the path to use for working inside `directory`, through its pin if it has one.
-pub fn inside(directory: &Path) -> io::Result<Resolved> {
+pub fn inside(directory: &Path) -> io::Result<PinnedPath> {
     let Some(pin) = find(directory) else {
-        return Ok(Resolved { path: directory.to_owned(), pin: None });
+        return Ok(PinnedPath { path: directory.to_owned(), pin: None });
     };
     pin.check()?;
     let rest = directory.strip_prefix(&pin.path).expect("the pin is an ancestor");
-    Ok(Resolved { path: pin.stable.join(rest), pin: Some(pin) })
+    Ok(PinnedPath { path: pin.stable.join(rest), pin: Some(pin) })
 }
 
 /// Creates a directory and its missing ancestors, with mode 0700.
@@ -177,6 +177,12 @@ fn find(path: &Path) -> Option<Pin> {
     let above = pins.into_iter().filter(|pin| path.starts_with(&pin.path));
     above.max_by_key(|pin| pin.path.components().count())
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    DirectoryBookmark as Bookmark, DirectoryChanged as Changed, PinnedPath as Resolved,
+};
 
 #[cfg(test)]
 mod tests {
@@ -227,7 +233,7 @@ mod tests {
     #[test]
     fn a_bookmark_follows_only_to_an_empty_directory_or_to_its_own_files() {
         let folder = tempfile::tempdir().unwrap();
-        let (bookmark, path) = (Bookmark::default(), folder.path().join("own"));
+        let (bookmark, path) = (DirectoryBookmark::default(), folder.path().join("own"));
         let passes = |is_own| bookmark.check(&path, || is_own).is_ok();
         let exchange = |name: &str, content: &str| {
             fs::rename(&path, folder.path().join(name)).ok();

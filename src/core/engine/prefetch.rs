@@ -13,35 +13,35 @@ use parking_lot::Mutex;
 use crate::budget;
 
 /// The duration above which a read may have waited for the disk.
-const SLOW: Duration = Duration::from_micros(200);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(200);
 /// How long an engine counts as cold after a page cache miss. `CONFIRM_EVERY` is the minimum
 /// interval between two checks of whether a slow read was such a miss.
 const COLD_FOR: Duration = Duration::from_secs(1);
 const CONFIRM_EVERY: Duration = Duration::from_millis(50);
 /// The bounds on one caller's concurrent prefetch reads. The reads queue after a compaction's
 /// writes, and an fsync of the raft log may queue after the reads.
-const READS_MIN: usize = 8;
-const READS_MAX: usize = 32;
+const PARALLEL_READS_MIN: usize = 8;
+const PARALLEL_READS_MAX: usize = 32;
 /// The number of rows that justifies starting one more prefetch thread.
-const ROWS_EACH: usize = 8;
+const ROWS_PER_THREAD: usize = 8;
 /// The number of rows that are read first, as a sample. If all are cached, nothing is prefetched.
 const SAMPLE_ROWS: usize = 8;
 
 /// Tracks whether recent reads have missed the page cache and waited for the disk.
 #[derive(Default)]
-pub(super) struct Misses {
+pub(super) struct CacheMisses {
     may_be_cold: AtomicBool,
-    last: Mutex<Last>,
+    last: Mutex<MissHistory>,
 }
 
 #[derive(Default)]
-struct Last {
+struct MissHistory {
     miss: Option<Instant>,
     check: Option<Instant>,
     disk_bytes: Option<u64>,
 }
 
-impl Misses {
+impl CacheMisses {
     pub(super) fn is_cold(&self) -> bool {
         self.may_be_cold.load(Ordering::Relaxed) && {
             let last = self.last.lock();
@@ -55,9 +55,9 @@ impl Misses {
     pub(super) fn timed<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
         let began = Instant::now();
         let (found, now) = (read(), Instant::now());
-        let is_slow = SLOW < now - began;
+        let is_slow = SLOW_READ_THRESHOLD < now - began;
         if is_slow {
-            self.confirm(now, read_from_disk);
+            self.confirm(now, disk_read_bytes);
         }
         (found, is_slow)
     }
@@ -87,7 +87,9 @@ impl Misses {
                 self.timed(|| read(key));
             }
         };
-        let readers = (rest.len() / ROWS_EACH).min(budget::scaled(READS_MAX)).max(READS_MIN);
+        let readers = (rest.len() / ROWS_PER_THREAD)
+            .min(budget::scaled(PARALLEL_READS_MAX))
+            .max(PARALLEL_READS_MIN);
         thread::scope(|scope| {
             for _ in 1..rest.len().min(readers) {
                 // If a thread cannot be started, the other threads do its work.
@@ -99,7 +101,7 @@ impl Misses {
 }
 
 /// Returns the bytes that this process has read from disks.
-fn read_from_disk() -> Option<u64> {
+fn disk_read_bytes() -> Option<u64> {
     let counts = std::fs::read_to_string("/proc/self/io").ok()?;
     counts.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
 }
@@ -113,7 +115,7 @@ mod tests {
     #[test]
     fn a_slow_read_is_a_miss_only_if_the_disk_was_read() {
         let is_cold = |first: Instant, bytes: [Option<u64>; 2]| {
-            let misses = Misses::default();
+            let misses = CacheMisses::default();
             misses.confirm(first, || bytes[0]);
             misses.confirm(first + CONFIRM_EVERY, || bytes[1]);
             misses.is_cold()
@@ -125,12 +127,12 @@ mod tests {
 
     #[test]
     fn the_rows_after_a_slow_one_are_read_at_the_same_time() {
-        let (together, reads) = (Barrier::new(READS_MAX), AtomicUsize::new(0));
-        let mut keys = [&b"other"[..]; 1 + ROWS_EACH * READS_MAX];
+        let (together, reads) = (Barrier::new(PARALLEL_READS_MAX), AtomicUsize::new(0));
+        let mut keys = [&b"other"[..]; 1 + ROWS_PER_THREAD * PARALLEL_READS_MAX];
         keys[0] = b"slow";
-        Misses::default().prefetch(&keys, &|key| {
+        CacheMisses::default().prefetch(&keys, &|key| {
             let began = Instant::now();
-            while key == b"slow" && began.elapsed() <= SLOW {}
+            while key == b"slow" && began.elapsed() <= SLOW_READ_THRESHOLD {}
             if key == b"other" {
                 together.wait();
             }

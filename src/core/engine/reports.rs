@@ -4,11 +4,11 @@
 //! or disconnected volume.
 
 use super::Damage;
-use super::pinned::Changed;
+use super::pinned::DirectoryChanged;
 use kat_proto::report::{Kind, Report, damaged};
 
 /// OS error messages that indicate a file system problem, and say nothing about a file's data.
-const REFUSALS: [&str; 8] = [
+const FILE_SYSTEM_ERRORS: [&str; 8] = [
     "Read-only file system",
     "Operation not permitted",
     "Operation not supported",
@@ -22,7 +22,7 @@ const REFUSALS: [&str; 8] = [
 /// Returns the operator's report for a storage engine that cannot be opened.
 pub fn engine_failure(why: &Damage) -> Report {
     match why {
-        Damage::Io(text) if REFUSALS.iter().any(|refusal| text.contains(refusal)) => {
+        Damage::Io(text) if FILE_SYSTEM_ERRORS.iter().any(|refusal| text.contains(refusal)) => {
             let fix = "check the mount and the kernel's log: the store needs a writable file \
                        system with locks and fsync. Its data may be intact";
             Kind::IO.report("the file system cannot host the store", fix).because(text)
@@ -31,7 +31,7 @@ pub fn engine_failure(why: &Damage) -> Report {
             let what = format!("{path} is in use by another process");
             Kind::LOCKED.report(what, "stop the process that uses it")
         }
-        // A `Damage::Locked` error that was turned into text on its way through `Unusable`.
+        // A `Damage::Locked` error that was turned into text on its way through `UnusableMember`.
         Damage::Io(text) if text.ends_with(&Damage::Locked(String::new()).to_string()) => {
             Kind::LOCKED.report(text, "stop the process that uses it")
         }
@@ -56,8 +56,8 @@ pub fn engine_failure(why: &Damage) -> Report {
 pub const CHECK_MOUNT: &str = "nothing was written to the directory that has this path now. Check \
                                that it is the right one, and start the member again";
 
-impl From<&Changed> for Report {
-    fn from(changed: &Changed) -> Report {
+impl From<&DirectoryChanged> for Report {
+    fn from(changed: &DirectoryChanged) -> Report {
         Kind::DIRECTORY_CHANGED.report("the member has stopped", CHECK_MOUNT).because(changed)
     }
 }

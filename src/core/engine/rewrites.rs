@@ -36,7 +36,7 @@ const URGENT_BYTES_MIN: u64 = 1 << 20;
 /// RocksDB's defaults: the target size of an SST file, the number of level-0 files that triggers a
 /// compaction, and the number of the last level.
 const TABLE_BYTES: u64 = 64 << 20;
-const FLUSHED_TABLES_MAX: usize = 4;
+const LEVEL0_COMPACTION_TRIGGER: usize = 4;
 const LAST_LEVEL: i32 = 6;
 /// The most manual compactions between two flushes. Truncating the raft log waits for the flush.
 const STEPS_MAX: usize = 64;
@@ -44,15 +44,15 @@ const STEPS_MAX: usize = 64;
 /// compaction may have begun after the rewrite.
 const CLEANUP_MICROS_MAX: u64 = 2_000_000;
 /// An upper bound on the size of one tombstone in an SST file, in bytes.
-const DELETION_BYTES: u64 = 32;
+const TOMBSTONE_BYTES_MAX: u64 = 32;
 
 /// The first and the last key of a range.
 type Span<'a> = (&'a [u8], &'a [u8]);
 
 /// The state that manual compactions keep between two calls of [`Rocks::reclaim_space`].
 #[derive(Default)]
-pub(super) struct Steps {
-    pub(super) compactions: Compactions,
+pub(super) struct ManualCompactions {
+    pub(super) compactions: CompactionMode,
     /// The tables whose compaction did not fit on the disk. They are retried after all other
     /// tables.
     unfit: BTreeSet<Table>,
@@ -61,7 +61,7 @@ pub(super) struct Steps {
 
 /// Whether RocksDB's automatic compactions are on.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) enum Compactions {
+pub(super) enum CompactionMode {
     #[default]
     Automatic,
     /// Automatic compactions are off until the store is open and the size of its tables is known.
@@ -70,28 +70,28 @@ pub(super) enum Compactions {
     InSteps(u64),
 }
 
-impl Compactions {
+impl CompactionMode {
     /// Returns the mode in which to open a store with `free` bytes of disk space. By default,
     /// RocksDB would begin to compact at once.
-    pub(super) fn at_start(free: u64) -> Compactions {
-        match Compactions::of(free, u64::MAX) {
-            Compactions::Automatic => Compactions::Automatic,
-            _ => Compactions::Suspended,
+    pub(super) fn at_start(free: u64) -> CompactionMode {
+        match CompactionMode::of(free, u64::MAX) {
+            CompactionMode::Automatic => CompactionMode::Automatic,
+            _ => CompactionMode::Suspended,
         }
     }
 
-    fn of(free: u64, table_bytes: u64) -> Compactions {
+    fn of(free: u64, table_bytes: u64) -> CompactionMode {
         if table_bytes.min(COMPACTION_BYTES_MAX) + MARGIN_BYTES <= free {
-            return Compactions::Automatic;
+            return CompactionMode::Automatic;
         }
-        Compactions::InSteps((free / 32).next_power_of_two().clamp(256 << 10, TABLE_BYTES))
+        CompactionMode::InSteps((free / 32).next_power_of_two().clamp(256 << 10, TABLE_BYTES))
     }
 }
 
 impl Rocks {
     /// Switches between automatic and manual compactions, and sets their sizes, by the free space.
-    pub(super) fn regulate(&self, compactions: &mut Compactions) {
-        let wanted = Compactions::of(self.free_bytes(), self.table_bytes());
+    pub(super) fn update_compaction_mode(&self, compactions: &mut CompactionMode) {
+        let wanted = CompactionMode::of(self.free_bytes(), self.table_bytes());
         if std::mem::replace(compactions, wanted) != wanted {
             self.options.families.iter().for_each(|family| self.tune(family, wanted, 0));
         }
@@ -99,9 +99,9 @@ impl Rocks {
 
     /// Sets a column family's compaction mode and its table, level and memtable sizes. RocksDB will
     /// not split a compaction of up to `whole_bytes`.
-    fn tune(&self, family: &str, compactions: Compactions, whole_bytes: u64) {
+    fn tune(&self, family: &str, compactions: CompactionMode, whole_bytes: u64) {
         let numbers = match compactions {
-            Compactions::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
+            CompactionMode::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
             _ => [0, TABLE_BYTES, LEVEL_BYTES, LEVEL_BYTES],
         };
         let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
@@ -115,17 +115,17 @@ impl Rocks {
             ("write_buffer_size", &memtable),
         ];
         // The options take effect even if the disk has no space for RocksDB's OPTIONS file.
-        self.db.set_options_cf(self.family(self.number(family)), &options).ok();
+        self.db.set_options_cf(self.family(self.family_by_name(family)), &options).ok();
     }
 
     /// Runs some manual compactions if the disk is low on space. Returns whether more of them would
     /// free space.
     pub(super) fn reclaim_space(&self, live_bytes: u64) -> bool {
         let steps = &mut *self.steps.lock();
-        let has_more = self.take_steps(steps, live_bytes);
+        let has_more = self.run_manual_compactions(steps, live_bytes);
         self.unreclaimed.fetch_min(self.deleted_bytes(live_bytes), Ordering::Relaxed);
-        if steps.compactions != Compactions::Automatic {
-            let unflushed = self.sum("rocksdb.cur-size-all-mem-tables");
+        if steps.compactions != CompactionMode::Automatic {
+            let unflushed = self.sum_property("rocksdb.cur-size-all-mem-tables");
             steps
                 .headroom
                 .grow(&self.directory.stable, self.free_bytes().saturating_sub(unflushed));
@@ -135,28 +135,28 @@ impl Rocks {
 
     /// Returns whether reclaiming space is urgent. Deleted rows that earlier manual compactions
     /// could not remove do not count.
-    pub(super) fn awaits_steps(&self, live_bytes: u64) -> bool {
+    pub(super) fn is_reclaim_urgent(&self, live_bytes: u64) -> bool {
         let (free, left) = (self.free_bytes(), self.unreclaimed.load(Ordering::Relaxed));
         free < NEARLY_FULL_BYTES
             && left + URGENT_BYTES_MIN.max(free / 4) < self.deleted_bytes(live_bytes)
             && self.may_delete_tables()
     }
 
-    fn take_steps(
+    fn run_manual_compactions(
         &self,
-        Steps { compactions, unfit, headroom }: &mut Steps,
+        ManualCompactions { compactions, unfit, headroom }: &mut ManualCompactions,
         live_bytes: u64,
     ) -> bool {
         let (before, mut work) = (self.table_bytes(), 0);
         for _ in 0..STEPS_MAX {
-            self.regulate(compactions);
-            if *compactions == Compactions::Automatic || !self.may_rewrite() {
+            self.update_compaction_mode(compactions);
+            if *compactions == CompactionMode::Automatic || !self.may_rewrite() {
                 return false;
             }
             let reclaims = self.frozen_count() == 0
                 && self.free_bytes() / 4
                     < before.min(self.table_bytes()).saturating_sub(live_bytes);
-            if reclaims && self.sum("rocksdb.num-deletes-active-mem-table") > 0 {
+            if reclaims && self.sum_property("rocksdb.num-deletes-active-mem-table") > 0 {
                 self.flush();
             }
             let (tables, room) = (self.tables(), self.free_bytes() / 4 * 3);
@@ -201,9 +201,9 @@ impl Rocks {
         let flushed = tables.iter().filter(|it| it.level == 0 && it.family == table.family);
         match table.level {
             _ if reclaims && 0 < table.deletions => true,
-            0 => FLUSHED_TABLES_MAX <= flushed.count(),
+            0 => LEVEL0_COMPACTION_TRIGGER <= flushed.count(),
             // The next tombstones would otherwise be rewritten together with this table.
-            level => level < LAST_LEVEL && table.deletions == 0 && level == self.first_level(table),
+            level => level < LAST_LEVEL && table.deletions == 0 && level == self.base_level(table),
         }
     }
 
@@ -220,9 +220,9 @@ impl Rocks {
         let mut span = (&table.first_key[..], &table.first_key[..]);
         // Only rows inside the span are sure to meet their tombstones: a wider span may write less.
         loop {
-            let inputs = inputs(&tables, self.first_level(table), span);
+            let inputs = inputs(&tables, self.base_level(table), span);
             let (read, widest) = (inputs.iter().map(|it| it.bytes).sum(), widen(span, &inputs));
-            let wider = widen(span, &meeting(&inputs, LAST_LEVEL, widest));
+            let wider = widen(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
             if read <= room || reclaims && wider == span && self.fits(&inputs, span, room) {
                 return Some((span, read));
             }
@@ -233,7 +233,7 @@ impl Rocks {
     /// Returns whether the output of compacting `inputs` over `span` fits in `room` bytes.
     fn fits(&self, inputs: &[&Table], span: Span<'_>, room: u64) -> bool {
         let beside = |it: &&Table| match widen(span, &[it]) == span {
-            true => it.bytes.min(it.deletions * DELETION_BYTES),
+            true => it.bytes.min(it.deletions * TOMBSTONE_BYTES_MAX),
             // The tombstones for this table's rows are on level 0 too, and so among the inputs.
             false if it.level == 0 && it.deletions == 0 => {
                 self.live_bytes(&it.family, (&it.first_key, &it.last_key), it.bytes)
@@ -248,7 +248,7 @@ impl Rocks {
     /// bytes.
     fn live_bytes(&self, family: &str, (first, last): Span<'_>, limit: u64) -> u64 {
         let (mut bytes, end) = (0, [last, &[0]].concat());
-        self.scan_long(self.number(family), first, Some(&end), &mut |key, value| {
+        self.scan_long(self.family_by_name(family), first, Some(&end), &mut |key, value| {
             bytes += (key.len() + value.len()) as u64;
             if bytes <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -279,16 +279,17 @@ impl Rocks {
         if !self.may_rewrite() {
             return SpanRoom::Busy;
         }
-        if Compactions::of(self.free_bytes(), self.table_bytes()) == Compactions::Automatic {
+        if CompactionMode::of(self.free_bytes(), self.table_bytes()) == CompactionMode::Automatic {
             return SpanRoom::Bytes(u64::MAX);
         }
-        let tables = self.tables().into_iter().filter(|it| self.number(&it.family) == family);
+        let tables =
+            self.tables().into_iter().filter(|it| self.family_by_name(&it.family) == family);
         let tables = Vec::from_iter(tables);
-        let first_level = tables.first().map_or(0, |it| self.first_level(it).min(LAST_LEVEL - 1));
+        let first_level = tables.first().map_or(0, |it| self.base_level(it).min(LAST_LEVEL - 1));
         let beside =
             tables.iter().filter(|it| it.level <= first_level).map(|it| it.bytes).sum::<u64>()
                 + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
-                + self.sum("rocksdb.cur-size-all-mem-tables");
+                + self.sum_property("rocksdb.cur-size-all-mem-tables");
         // The rewrite must not make the disk nearly full for clients.
         SpanRoom::Bytes(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
     }
@@ -298,7 +299,7 @@ impl Rocks {
     /// rewritten.
     pub(super) fn rewrite_span(&self, family: Family, span: Span<'_>) {
         let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
-        self.tune(family, Compactions::InSteps(TABLE_BYTES / 4), 0);
+        self.tune(family, CompactionMode::InSteps(TABLE_BYTES / 4), 0);
         self.flush();
         self.rewrite(family, Some(span), false);
         self.tune(family, steps.compactions, 0);
@@ -306,12 +307,12 @@ impl Rocks {
 
     fn may_rewrite(&self) -> bool {
         // A rewrite might have to wait for a compaction, which can take hours.
-        self.sum("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
+        self.sum_property("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
     }
 
     /// Returns whether a rewrite may delete its input tables: not during a scrub, nor after damage.
     fn may_delete_tables(&self) -> bool {
-        self.sum("rocksdb.is-file-deletions-enabled") > 0
+        self.sum_property("rocksdb.is-file-deletions-enabled") > 0
             && !self.is_damaged.load(Ordering::Relaxed)
     }
 
@@ -322,7 +323,7 @@ impl Rocks {
         if includes_last_level {
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         }
-        let family = self.family(self.number(family));
+        let family = self.family(self.family_by_name(family));
         self.db.compact_range_cf_opt(family, first, last, &options);
         // That call can return before RocksDB's thread has deleted the inputs.
         self.await_compactions();
@@ -343,7 +344,7 @@ impl Rocks {
             bytes: file.size as u64,
             // RocksDB counts the rows of only 20 new tables at a time.
             deletions: match file.num_entries {
-                0 if file.level < LAST_LEVEL => file.size as u64 / DELETION_BYTES,
+                0 if file.level < LAST_LEVEL => file.size as u64 / TOMBSTONE_BYTES_MAX,
                 _ => file.num_deletions,
             },
         };
@@ -351,7 +352,7 @@ impl Rocks {
     }
 
     fn table_bytes(&self) -> u64 {
-        self.sum("rocksdb.live-sst-files-size")
+        self.sum_property("rocksdb.live-sst-files-size")
     }
 
     fn deleted_bytes(&self, live_bytes: u64) -> u64 {
@@ -359,13 +360,13 @@ impl Rocks {
     }
 
     /// Returns the base level of the table's column family: the level that level 0 compacts into.
-    fn first_level(&self, table: &Table) -> i32 {
-        let family = self.family(self.number(&table.family));
+    fn base_level(&self, table: &Table) -> i32 {
+        let family = self.family(self.family_by_name(&table.family));
         let level = self.db.property_int_value_cf(family, "rocksdb.base-level").ok().flatten();
         level.and_then(|level| level.try_into().ok()).unwrap_or(LAST_LEVEL)
     }
 
-    fn number(&self, family: &str) -> Family {
+    fn family_by_name(&self, family: &str) -> Family {
         let found = (0..).zip(self.options.families).find(|(_, name)| **name == family);
         Family(found.expect("only the engine's families have rows").0)
     }
@@ -374,20 +375,24 @@ impl Rocks {
 /// Returns the input tables of a manual compaction: on each level, the tables that overlap `span`
 /// or the inputs from the level above.
 fn inputs<'a>(tables: &[&'a Table], first_level: i32, span: Span<'a>) -> Vec<&'a Table> {
-    let (mut above, mut inputs) = (span, meeting(tables, 0, span));
+    let (mut above, mut inputs) = (span, overlapping_tables(tables, 0, span));
     // The tables of level 0 overlap one another.
     while widen(above, &inputs) != above {
         above = widen(above, &inputs);
-        inputs = meeting(tables, 0, above);
+        inputs = overlapping_tables(tables, 0, above);
     }
     for level in first_level..=LAST_LEVEL {
-        inputs.extend(meeting(tables, level, above));
-        above = widen(span, &meeting(tables, level, span));
+        inputs.extend(overlapping_tables(tables, level, above));
+        above = widen(span, &overlapping_tables(tables, level, span));
     }
     inputs
 }
 
-fn meeting<'a>(tables: &[&'a Table], level: i32, (first, last): Span<'_>) -> Vec<&'a Table> {
+fn overlapping_tables<'a>(
+    tables: &[&'a Table],
+    level: i32,
+    (first, last): Span<'_>,
+) -> Vec<&'a Table> {
     let meets = |it: &&Table| it.level == level && *it.first_key <= *last && *first <= *it.last_key;
     tables.iter().copied().filter(meets).collect()
 }

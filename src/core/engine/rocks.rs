@@ -18,14 +18,14 @@ use tempfile::TempDir;
 use super::directory::Directory;
 use super::failure::{Cause, Failure, Panic};
 use super::pinned;
-use super::prefetch::Misses;
-use super::rewrites::{Compactions, Steps};
-use super::rocks_files::{SUSPECT, lock, open_directory};
-use super::rocks_frozen::Owned;
+use super::prefetch::CacheMisses;
+use super::rewrites::{CompactionMode, ManualCompactions};
+use super::rocks_files::{SUSPECT_MARKER_FILE, lock, open_directory};
+use super::rocks_frozen::OwnedSnapshot;
 use super::rocks_options::{db_options, descriptors};
-use super::scrub::{Flaw, SLICE_BYTES, Throttle, evict_in, is_about_data};
+use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_in, is_data_loss};
 use super::space::free_bytes;
-use super::wal::{self, Mark, Torn};
+use super::wal::{self, SyncMark, TornWrite};
 use super::{
     Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, rocks_files, saved,
 };
@@ -38,10 +38,10 @@ const SCRUB_FILES_MAX: i32 = 20;
 /// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
 /// for the oldest rows is flushed with the newest ones, so their file overlaps all others. RocksDB
 /// would then rewrite the whole retained raft log after each truncation.
-const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
+const RANGE_DELETE_BYTES_MAX: u64 = 32 << 20;
 
 /// The wording, in errors, for a file that another program has deleted or emptied.
-const LOST: &str = "missing or truncated";
+const LOST_FILE_TEXT: &str = "missing or truncated";
 
 /// An engine on RocksDB.
 pub struct Rocks {
@@ -52,15 +52,15 @@ pub struct Rocks {
     buffered: WriteOptions,
     synced: WriteOptions,
     /// The sync mark for the next batch. With a write-ahead log, this lock also serializes writers.
-    mark: Mutex<Mark>,
+    mark: Mutex<SyncMark>,
     failure: Failure,
-    misses: Misses,
+    misses: CacheMisses,
     pub(super) is_damaged: AtomicBool,
     /// The state of manual compactions (`rewrites.rs`), locked while they run.
-    pub(super) steps: Mutex<Steps>,
+    pub(super) steps: Mutex<ManualCompactions>,
     /// The bytes of deleted rows that the last manual compactions could not free.
     pub(super) unreclaimed: AtomicU64,
-    /// Held while `guard` checks for lost files and saves the rows.
+    /// Held while `check_lost_files` checks for lost files and saves the rows.
     guarding: Mutex<()>,
     /// The directory, locked for as long as the engine is open.
     lock: Option<File>,
@@ -83,21 +83,21 @@ impl Rocks {
         options: Options,
         lock: Option<File>,
     ) -> Result<Rocks, Damage> {
-        wal::check(path, options.wal)?.iter().try_for_each(Torn::remove)?;
+        wal::check(path, options.wal)?.iter().try_for_each(TornWrite::remove)?;
         let directory = open_directory(path)?;
         let mut compactions = if options.wal {
-            Compactions::Automatic
+            CompactionMode::Automatic
         } else {
-            Compactions::at_start(free_bytes(path))
+            CompactionMode::at_start(free_bytes(path))
         };
-        let families = descriptors(options, compactions == Compactions::Automatic);
+        let families = descriptors(options, compactions == CompactionMode::Automatic);
         let db = db_options(path, options.wal)
             .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, families))
             .map_err(|why| damage(&directory, &why))?;
-        pinned::remove_file(path.join(SUSPECT)).ok();
+        pinned::remove_file(path.join(SUSPECT_MARKER_FILE)).ok();
         let rocks = Rocks::new(db, directory, options, lock);
-        if compactions == Compactions::Suspended {
-            rocks.regulate(&mut compactions);
+        if compactions == CompactionMode::Suspended {
+            rocks.update_compaction_mode(&mut compactions);
         }
         rocks.steps.lock().compactions = compactions;
         Ok(rocks)
@@ -121,9 +121,10 @@ impl Rocks {
     pub(super) fn inspect_without(
         path: &Path,
         options: Options,
-        torn: &[Torn],
+        torn: &[TornWrite],
     ) -> Result<Rocks, Damage> {
-        let lost = |file: PathBuf| Damage::Corrupt(format!("{} is {LOST}", file.display()));
+        let lost =
+            |file: PathBuf| Damage::Corrupt(format!("{} is {LOST_FILE_TEXT}", file.display()));
         rocks_files::first_lost(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
         let (name, directory) = (path.display(), open_directory(path)?);
         let preview = (!torn.is_empty()).then(|| wal::preview(path, torn)).transpose();
@@ -155,7 +156,11 @@ impl Rocks {
     /// Disables (`keeps`) or re-enables RocksDB's deletion of obsolete files. Calls come in pairs.
     pub(super) fn keep_files(&self, keeps: bool) {
         let db = &self.db;
-        self.survive(if keeps { db.disable_file_deletions() } else { db.enable_file_deletions() });
+        self.unwrap_or_fail(if keeps {
+            db.disable_file_deletions()
+        } else {
+            db.enable_file_deletions()
+        });
     }
 
     /// Verifies the files of an open engine whose file deletions are disabled
@@ -165,8 +170,8 @@ impl Rocks {
         path: &Path,
         options: Options,
         throttle: &mut Throttle<'_>,
-    ) -> Result<(), Flaw> {
-        let directory = open_directory(path).map_err(|why| Flaw::Unread(why.to_string()))?;
+    ) -> Result<(), ScrubError> {
+        let directory = open_directory(path).map_err(|why| ScrubError::Unread(why.to_string()))?;
         // Direct I/O bypasses the page cache, but RocksDB uses it only for SST files.
         evict_in(path, |name| name == rocks_files::CURRENT || name.starts_with("MANIFEST-"));
         let read = read_files(path, options, true, throttle).or_else(|_unconfirmed| {
@@ -176,17 +181,17 @@ impl Rocks {
         });
         match read.map_err(|why| damage(&directory, &why)) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Flaw::stopped()),
-            Err(why) if is_about_data(&why) && directory.check().is_ok() => {
-                Err(Flaw::Damaged(why.to_string()))
+            Ok(false) => Err(ScrubError::stopped()),
+            Err(why) if is_data_loss(&why) && directory.check().is_ok() => {
+                Err(ScrubError::Damaged(why.to_string()))
             }
-            Err(why) => Err(Flaw::Unread(why.to_string())),
+            Err(why) => Err(ScrubError::Unread(why.to_string())),
         }
     }
 
     /// Marks the engine as damaged, and stops optional compactions, such as those that follow the
     /// release of a RocksDB snapshot. A compaction that reads damage makes every later write fail.
-    pub(super) fn spare_tables(&self) {
+    pub(super) fn mark_damaged(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
         let delay = [("bottommost_file_compaction_delay", "1000000000")];
         for family in self.all_families() {
@@ -195,13 +200,13 @@ impl Rocks {
     }
 
     /// Flushes the engine, and makes a copy of hard links in a new directory.
-    pub(super) fn link_to(&self, path: &Path) -> std::io::Result<()> {
+    pub(super) fn checkpoint_to(&self, path: &Path) -> std::io::Result<()> {
         let linked = Checkpoint::new(&self.db).and_then(|it| it.create_checkpoint(path));
         linked.map_err(std::io::Error::other)
     }
 
     /// Returns the sequence number up to which all batches are durable.
-    pub(super) fn synced(&self) -> u64 {
+    pub(super) fn synced_sequence(&self) -> u64 {
         self.mark.lock().synced
     }
 
@@ -209,15 +214,15 @@ impl Rocks {
     pub(super) fn last_key(&self, family: Family) -> Option<Vec<u8>> {
         let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(None));
         rows.seek_to_last();
-        self.survive(rows.status());
+        self.unwrap_or_fail(rows.status());
         rows.key().map(<[u8]>::to_vec)
     }
 
     /// Flushes all memtables to SST files. No earlier write-ahead log is needed afterwards.
-    pub(super) fn write_tables(&self) {
+    pub(super) fn flush_memtables(&self) {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.survive(self.db.flush_cfs_opt(&self.all_families(), &options));
+        self.unwrap_or_fail(self.db.flush_cfs_opt(&self.all_families(), &options));
     }
 
     /// Returns the path of an SST file, MANIFEST or `CURRENT` file that is missing or too short.
@@ -231,24 +236,24 @@ impl Rocks {
         };
         // RocksDB may have replaced the file since it was listed.
         let lost = find().filter(|file| find().as_ref() == Some(file))?;
-        Some(self.directory.shown(&lost.to_string_lossy()).into())
+        Some(self.directory.with_configured_path(&lost.to_string_lossy()).into())
     }
 
     /// Returns whether the memtables have rows whose write-ahead log was deleted or emptied.
     pub(super) fn has_lost_wal(&self) -> bool {
-        let has_rows = || self.sum("rocksdb.num-entries-active-mem-table") > 0;
+        let has_rows = || self.sum_property("rocksdb.num-entries-active-mem-table") > 0;
         has_rows() && rocks_files::is_wal_lost(&self.directory.stable) && has_rows()
     }
 
     /// Checks an engine without a write-ahead log for deleted or truncated files. If a file is
     /// lost, saves a copy of all rows beside the engine (`saved.rs`) and panics.
-    pub(super) fn guard(&self) {
+    pub(super) fn check_lost_files(&self) {
         let _guarding = self.guarding.lock();
         if let Err(changed) = self.directory.check() {
             self.failure.raise_as(Cause::DirectoryChanged.with(changed));
         }
         let Some(file) = self.lost_file().filter(|_| self.failure.get().is_none()) else { return };
-        let why = format!("{} is {LOST}", file.display());
+        let why = format!("{} is {LOST_FILE_TEXT}", file.display());
         tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
         match saved::write(self, &self.directory.path, Options { wal: false, ..self.options }) {
             Ok(copy) => {
@@ -263,7 +268,11 @@ impl Rocks {
 
     /// Deletes all rows of a column family whose keys have eight bytes, and frees their space.
     pub(super) fn clear(&self, family: Family) {
-        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], &[0xff; 8]));
+        self.unwrap_or_fail(self.db.delete_file_in_range_cf(
+            self.family(family),
+            &[][..],
+            &[0xff; 8],
+        ));
         self.write_synced(Batch::deleting_up_to(family, &[0xff; 8]));
         self.compact();
     }
@@ -274,8 +283,10 @@ impl Rocks {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         // Opening has flushed and synced all earlier writes.
-        let mark =
-            Mark { key: rocks_files::key(&directory.stable), synced: db.latest_sequence_number() };
+        let mark = SyncMark {
+            key: rocks_files::identity_checksum(&directory.stable),
+            synced: db.latest_sequence_number(),
+        };
         Rocks {
             db,
             options,
@@ -284,7 +295,7 @@ impl Rocks {
             synced,
             mark: Mutex::new(mark),
             failure: Failure::default(),
-            misses: Misses::default(),
+            misses: CacheMisses::default(),
             is_damaged: AtomicBool::new(false),
             steps: Mutex::default(),
             unreclaimed: AtomicU64::new(0),
@@ -303,7 +314,7 @@ impl Rocks {
         (0u8..).zip(self.options.families).map(|(number, _)| self.family(Family(number))).collect()
     }
 
-    fn take(&self, batch: Batch, options: &WriteOptions, mark: Option<Mark>) {
+    fn write_batch(&self, batch: Batch, options: &WriteOptions, mark: Option<SyncMark>) {
         let families = self.all_families();
         let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);
         if let Some(mark) = mark {
@@ -319,19 +330,19 @@ impl Rocks {
         }
         // Freed before the memtable makes a third copy.
         drop(batch);
-        self.survive(self.db.write_opt(rows, options));
+        self.unwrap_or_fail(self.db.write_opt(rows, options));
     }
 
-    pub(super) fn survive<T>(&self, outcome: Result<T, Error>) -> T {
+    pub(super) fn unwrap_or_fail<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
-            let text = self.directory.shown(why.as_ref());
+            let text = self.directory.with_configured_path(why.as_ref());
             self.raise(&text, why.kind() == ErrorKind::Corruption)
         })
     }
 
     fn raise(&self, why: &str, is_damage: bool) -> ! {
         if (is_damage || why.contains("While pread")) && !self.options.wal && self.lock.is_some() {
-            pinned::write(&self.directory.path.join(SUSPECT), "").ok();
+            pinned::write(&self.directory.path.join(SUSPECT_MARKER_FILE), "").ok();
         }
         self.failure.raise(&self.directory.path, &why, is_damage)
     }
@@ -344,10 +355,10 @@ impl Rocks {
             }
             rows.next();
         }
-        self.survive(rows.status());
+        self.unwrap_or_fail(rows.status());
     }
 
-    pub(super) fn sum(&self, property: &str) -> u64 {
+    pub(super) fn sum_property(&self, property: &str) -> u64 {
         let of = |family| self.db.property_int_value_cf(family, property).ok().flatten();
         self.all_families().into_iter().filter_map(of).sum()
     }
@@ -356,7 +367,7 @@ impl Rocks {
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let (value, _) = self.misses.timed(|| self.db.get_pinned_cf(self.family(family), key));
-        self.survive(value).map(|value| Bytes::copy_from_slice(&value))
+        self.unwrap_or_fail(value).map(|value| Bytes::copy_from_slice(&value))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
@@ -368,7 +379,7 @@ impl Engine for Rocks {
         let owned = |value: Option<_>| {
             value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
         };
-        values.into_iter().map(|value| owned(self.survive(value))).collect()
+        values.into_iter().map(|value| owned(self.unwrap_or_fail(value))).collect()
     }
 
     fn is_cold(&self) -> bool {
@@ -398,35 +409,35 @@ impl Engine for Rocks {
     fn write(&self, batch: Batch) {
         if self.options.wal {
             let mark = self.mark.lock();
-            self.take(batch, &self.buffered, Some(*mark));
+            self.write_batch(batch, &self.buffered, Some(*mark));
         } else {
-            self.take(batch, &self.buffered, None);
+            self.write_batch(batch, &self.buffered, None);
         }
     }
 
     fn write_synced(&self, batch: Batch) {
         assert!(self.options.wal, "an engine without a write-ahead log is flushed");
         let mut mark = self.mark.lock();
-        self.take(batch, &self.synced, Some(*mark));
+        self.write_batch(batch, &self.synced, Some(*mark));
         mark.synced = self.db.latest_sequence_number();
     }
 
     fn flush(&self) {
         if self.options.wal {
             let mut mark = self.mark.lock();
-            self.survive(self.db.flush_wal(true));
+            self.unwrap_or_fail(self.db.flush_wal(true));
             mark.synced = self.db.latest_sequence_number();
             return;
         }
         // The raft log is truncated after a flush, so a flush must fail if files were lost.
-        self.guard();
-        self.write_tables();
+        self.check_lost_files();
+        self.flush_memtables();
     }
 
     fn compact(&self) {
         // A rewrite of a damaged table would fail all writes, so a store reads its tables first.
         let scrubbed = (!self.options.wal).then(|| self.scrub(&mut |_| true));
-        if let Some(Err(Flaw::Damaged(why))) = &scrubbed {
+        if let Some(Err(ScrubError::Damaged(why))) = &scrubbed {
             let event = "defragmentation_refused";
             tracing::error!(event, "the store is damaged, and is not defragmented: {why}");
             return;
@@ -456,7 +467,7 @@ impl Engine for Rocks {
     }
 
     fn awaits_reclaim(&self, live_bytes: u64) -> bool {
-        self.awaits_steps(live_bytes)
+        self.is_reclaim_urgent(live_bytes)
     }
 
     fn frozen_count(&self) -> u64 {
@@ -464,30 +475,31 @@ impl Engine for Rocks {
     }
 
     fn discard(&self, family: Family, last: &[u8]) {
-        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], last));
-        if self.sum("rocksdb.live-sst-files-size") <= REWRITTEN_BYTES_MAX {
+        self.unwrap_or_fail(self.db.delete_file_in_range_cf(self.family(family), &[][..], last));
+        if self.sum_property("rocksdb.live-sst-files-size") <= RANGE_DELETE_BYTES_MAX {
             self.write(Batch::deleting_up_to(family, last));
         }
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
-        Box::new(self.still())
+        Box::new(self.snapshot_view())
     }
 
     fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
-        Some(Box::new(Owned::new(self, |rocks| rocks.still())))
+        Some(Box::new(OwnedSnapshot::new(self, |rocks| rocks.snapshot_view())))
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.sum("rocksdb.total-sst-files-size") + self.sum("rocksdb.cur-size-all-mem-tables")
+        self.sum_property("rocksdb.total-sst-files-size")
+            + self.sum_property("rocksdb.cur-size-all-mem-tables")
     }
 
-    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         self.keep_files(true);
         let scrubbed = Rocks::scrub_files(&self.directory.path, self.options, throttle);
         self.keep_files(false);
-        if matches!(scrubbed, Err(Flaw::Damaged(_))) {
-            self.spare_tables();
+        if matches!(scrubbed, Err(ScrubError::Damaged(_))) {
+            self.mark_damaged();
         }
         scrubbed
     }
@@ -497,7 +509,7 @@ impl Engine for Rocks {
     }
 
     fn has_read_damage(&self) -> bool {
-        self.directory.stable.join(SUSPECT).exists()
+        self.directory.stable.join(SUSPECT_MARKER_FILE).exists()
     }
 
     fn has_damaged_table(&self) -> bool {
@@ -532,7 +544,7 @@ fn read_files(
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             bytes += key.len() + value.len();
-            if bytes >= SLICE_BYTES && !throttle(std::mem::take(&mut bytes) as u64) {
+            if bytes >= THROTTLE_STEP_BYTES && !throttle(std::mem::take(&mut bytes) as u64) {
                 return Ok(false);
             }
             rows.next();
@@ -560,15 +572,15 @@ pub(super) fn long_scan_options(to: Option<&[u8]>) -> ReadOptions {
 
 fn damage(directory: &Directory, why: &Error) -> Damage {
     let path = directory.path.display();
-    let text = format!("{path}: {}", directory.shown(why.as_ref()));
+    let text = format!("{path}: {}", directory.with_configured_path(why.as_ref()));
     match why.kind() {
-        ErrorKind::IOError if is_lock(&text) => Damage::Locked(path.to_string()),
+        ErrorKind::IOError if is_lock_error(&text) => Damage::Locked(path.to_string()),
         ErrorKind::IOError => Damage::Io(text),
         _ => Damage::Corrupt(text),
     }
 }
 
 /// Returns whether a RocksDB error means that this or another process holds the engine's lock.
-fn is_lock(text: &str) -> bool {
+fn is_lock_error(text: &str) -> bool {
     text.contains("While lock file") || text.contains("lock hold by current process")
 }

@@ -14,7 +14,7 @@ use super::{Damage, pinned};
 /// The file that names the MANIFEST. Every database has it.
 pub(super) const CURRENT: &str = "CURRENT";
 /// A marker file, written when the store reads damage. It makes the next startup verify all values.
-pub(super) const SUSPECT: &str = "suspect";
+pub(super) const SUSPECT_MARKER_FILE: &str = "suspect";
 const IDENTITY: &str = "IDENTITY";
 
 /// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its
@@ -92,15 +92,15 @@ fn starts_with_hole(path: &Path) -> bool {
 }
 
 /// Returns a checksum of RocksDB's random `IDENTITY` file, which differs between databases.
-pub(super) fn key(directory: &Path) -> u32 {
+pub(super) fn identity_checksum(directory: &Path) -> u32 {
     fs::read(directory.join(IDENTITY)).map_or(0, |identity| crc32c::crc32c(&identity))
 }
 
 /// Returns a number that changes whenever a database is opened for writing, which begins a new
 /// MANIFEST.
-pub(super) fn opening(directory: &Path) -> Option<u32> {
+pub(super) fn manifest_generation_checksum(directory: &Path) -> Option<u32> {
     let current = fs::read(directory.join(CURRENT)).ok()?;
-    Some(crc32c::crc32c_append(key(directory), &current))
+    Some(crc32c::crc32c_append(identity_checksum(directory), &current))
 }
 
 /// Rewrites the `CURRENT` file, if the database has exactly one MANIFEST for it to name.

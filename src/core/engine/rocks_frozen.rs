@@ -9,29 +9,29 @@ use super::rocks::{long_scan_options, scan_options};
 use super::{Engine as _, Family, Frozen, Rocks, Visit};
 
 /// A RocksDB snapshot: a view of all column families at one sequence number.
-pub(super) struct Still<'a> {
+pub(super) struct RocksSnapshot<'a> {
     rocks: &'a Rocks,
     snapshot: Snapshot<'a>,
 }
 
 impl Rocks {
-    pub(super) fn still(&self) -> Still<'_> {
-        Still { rocks: self, snapshot: self.db.snapshot() }
+    pub(super) fn snapshot_view(&self) -> RocksSnapshot<'_> {
+        RocksSnapshot { rocks: self, snapshot: self.db.snapshot() }
     }
 }
 
-impl Drop for Still<'_> {
+impl Drop for RocksSnapshot<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.rocks.spare_tables();
+            self.rocks.mark_damaged();
         }
     }
 }
 
-impl Frozen for Still<'_> {
+impl Frozen for RocksSnapshot<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let value = self.snapshot.get_cf(self.rocks.family(family), key);
-        self.rocks.survive(value).map(Bytes::from)
+        self.rocks.unwrap_or_fail(value).map(Bytes::from)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
@@ -53,14 +53,14 @@ impl Frozen for Still<'_> {
 
 self_cell::self_cell!(
     /// A RocksDB snapshot that owns a reference to its engine, and so keeps the engine open.
-    pub(super) struct Owned {
+    pub(super) struct OwnedSnapshot {
         owner: Arc<Rocks>,
         #[covariant]
-        dependent: Still,
+        dependent: RocksSnapshot,
     }
 );
 
-impl Frozen for Owned {
+impl Frozen for OwnedSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.borrow_dependent().get(family, key)
     }

@@ -13,7 +13,7 @@ use rustix::fs::{FsWord, statfs};
 use rustix::process::{Resource, getrlimit};
 
 use super::Options;
-use super::space::overwrites;
+use super::space::overwrites_in_place;
 use crate::budget;
 
 /// The size of one memtable in an engine with a write-ahead log. Rows that are deleted before the
@@ -36,13 +36,13 @@ const COMPACTION_READ_BYTES: usize = 256 << 10;
 pub(super) const LEVEL_BYTES: u64 = 128 << 20;
 /// The numbers of level-0 files at which writes are slowed down, and stopped. Each file has only a
 /// few MiB.
-const FLUSHED_TABLES_MAX: [i32; 2] = [40, 60];
+const LEVEL0_STALL_TRIGGERS: [i32; 2] = [40, 60];
 /// The size ratio between adjacent levels in the family of large values. A tombstone counts as two
 /// values, so up to a quarter of the values may be deleted ones. With RocksDB's default of 10 it is
 /// an eighteenth, and a purge of that many rewrites all values.
 const VALUES_LEVEL_FACTOR: f64 = 3.0;
 /// The column family that every RocksDB database has. A store keeps its large values there.
-const DEFAULT: &str = "default";
+const DEFAULT_FAMILY: &str = "default";
 /// The size limit of the write-ahead log, which the next startup replays. A log file can be deleted
 /// only when all families are flushed, and a family with few changes never flushes by itself. Above
 /// this size, RocksDB flushes the families that still need the oldest file.
@@ -59,7 +59,7 @@ const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
 /// The magic numbers of 9p, tmpfs and overlayfs, the file systems of gVisor. Writeback does not
 /// wait for the previous chunk there: gVisor rejects that form of `sync_file_range`, and RocksDB
 /// stops.
-const OF_SANDBOXES: [FsWord; 3] = [0x0102_1997, 0x0102_1994, 0x794c_7630];
+const SANDBOX_FILE_SYSTEMS: [FsWord; 3] = [0x0102_1997, 0x0102_1994, 0x794c_7630];
 /// The write buffer of an SST file. RocksDB's default grows to 1 MiB, in new pages for each file.
 const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
@@ -69,7 +69,8 @@ pub(super) fn descriptors(
     compacts: bool,
 ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
     // Without a descriptor, the default family's options would depend on the build of RocksDB.
-    let families = options.families.iter().filter(|name| **name != DEFAULT).chain(&[DEFAULT]);
+    let families =
+        options.families.iter().filter(|name| **name != DEFAULT_FAMILY).chain(&[DEFAULT_FAMILY]);
     families.map(move |family| {
         let mut tuning = family_options(family, options.wal);
         tuning.set_disable_auto_compactions(!compacts);
@@ -80,10 +81,10 @@ pub(super) fn descriptors(
 pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
     // The crate has no setters for these two options. With fallocate, a compaction would allocate
     // as much space as it reads, even if all those rows are deleted.
-    let waits = statfs(directory).is_ok_and(|found| !OF_SANDBOXES.contains(&found.f_type));
+    let waits = statfs(directory).is_ok_and(|found| !SANDBOX_FILE_SYSTEMS.contains(&found.f_type));
     let text = format!("strict_bytes_per_sync={waits};allow_fallocate={wal}");
     let mut options = rocksdb::Options::default().get_options_from_string(text)?;
-    options.set_bytes_per_sync(if overwrites(statfs(directory)) {
+    options.set_bytes_per_sync(if overwrites_in_place(statfs(directory)) {
         WRITEBACK_BYTES
     } else {
         OTHER_WRITEBACK_BYTES
@@ -113,7 +114,7 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
 
 fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     let (mut options, mut blocks) = (rocksdb::Options::default(), BlockBasedOptions::default());
-    if family == DEFAULT {
+    if family == DEFAULT_FAMILY {
         options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_FACTOR);
         // The tombstones of a purge span all keys, so without a filter a read would try each level.
         blocks.set_bloom_filter(10.0, false);
@@ -122,8 +123,8 @@ fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     options.set_block_based_table_factory(&blocks);
     options.set_max_bytes_for_level_base(LEVEL_BYTES);
     options.set_max_compaction_bytes(LEVEL_BYTES);
-    options.set_level_zero_slowdown_writes_trigger(FLUSHED_TABLES_MAX[0]);
-    options.set_level_zero_stop_writes_trigger(FLUSHED_TABLES_MAX[1]);
+    options.set_level_zero_slowdown_writes_trigger(LEVEL0_STALL_TRIGGERS[0]);
+    options.set_level_zero_stop_writes_trigger(LEVEL0_STALL_TRIGGERS[1]);
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state_memtable_bytes() });
@@ -156,10 +157,10 @@ mod tests {
             let files = folder.path().read_dir().unwrap().map(|it| it.unwrap().path());
             let saved = files.filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
             let saved = std::fs::read_to_string(saved.unwrap()).unwrap();
-            let bytes = if overwrites(statfs(&parent)) { 262_144 } else { 1_048_576 };
+            let bytes = if overwrites_in_place(statfs(&parent)) { 262_144 } else { 1_048_576 };
             assert!(saved.contains(&format!(" bytes_per_sync={bytes}\n")), "{saved}");
             let waits = saved.contains(" strict_bytes_per_sync=true\n");
-            assert!(waits || !overwrites(statfs(&parent)), "{saved}");
+            assert!(waits || !overwrites_in_place(statfs(&parent)), "{saved}");
             assert!(!waits || parent != Path::new("/dev/shm"), "{saved}");
         }
     }

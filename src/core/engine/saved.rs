@@ -12,27 +12,27 @@ use super::{Batch, Engine, Family, Options, Rocks, synced};
 use kat_proto::paths::with_suffix;
 
 /// The suffix of the directory that holds a complete rescue copy of a store.
-pub(super) const SAVED: &str = ".saved";
-const SAVING: &str = ".saving";
+pub(super) const SAVED_SUFFIX: &str = ".saved";
+const SAVING_SUFFIX: &str = ".saving";
 
 /// Bytes of rows that are copied in one batch.
-const COPIED_BYTES: usize = 1 << 20;
+const COPY_BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the directory for the rescue copy of the engine at `original`.
 pub(super) fn path(original: &Path) -> PathBuf {
-    with_suffix(original, SAVED)
+    with_suffix(original, SAVED_SUFFIX)
 }
 
 /// Writes a rescue copy of the engine at `original`, and returns the copy's directory.
 pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> io::Result<PathBuf> {
-    let (saving, saved) = (with_suffix(original, SAVING), path(original));
+    let (saving, saved) = (with_suffix(original, SAVING_SUFFIX), path(original));
     remove(original)?;
     let copy = Rocks::open(&saving, options).map_err(io::Error::other)?;
     let (frozen, mut batch) = (engine.freeze(), Batch::default());
     for family in (0u8..).zip(options.families).map(|(number, _)| Family(number)) {
         frozen.scan(family, &[], None, &mut |key, value| {
             batch.put(family, key, value);
-            if batch.bytes() >= COPIED_BYTES {
+            if batch.bytes() >= COPY_BATCH_BYTES {
                 copy.write(std::mem::take(&mut batch));
             }
             ControlFlow::Continue(())
@@ -56,7 +56,9 @@ pub(super) fn adopt(original: &Path) -> io::Result<()> {
 
 /// Removes the rescue copy of an engine, complete or not, if there is one.
 pub(super) fn remove(original: &Path) -> io::Result<()> {
-    [SAVING, SAVED].into_iter().try_for_each(|end| remove_directory(&with_suffix(original, end)))
+    [SAVING_SUFFIX, SAVED_SUFFIX]
+        .into_iter()
+        .try_for_each(|end| remove_directory(&with_suffix(original, end)))
 }
 
 /// Removes a directory with its files, if it exists.

@@ -14,11 +14,11 @@ use super::Damage;
 pub type Throttle<'a> = dyn FnMut(u64) -> bool + 'a;
 
 /// The number of bytes that a scrub reads between two calls of a [`Throttle`].
-pub(crate) const SLICE_BYTES: usize = 256 << 10;
+pub(crate) const THROTTLE_STEP_BYTES: usize = 256 << 10;
 
 /// The reason why a scrub could not confirm that an engine's files are intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum ScrubError {
     /// A file is corrupt. The string describes the damage.
     Damaged(String),
     /// A segment of the raft log is corrupt. Discarding the entries up to the second field, a key
@@ -28,16 +28,16 @@ pub enum Flaw {
     Unread(String),
 }
 
-impl Flaw {
+impl ScrubError {
     /// Returns the error for a scrub that its [`Throttle`] has stopped.
-    pub(crate) fn stopped() -> Flaw {
-        Flaw::Unread("the member has stopped".to_owned())
+    pub(crate) fn stopped() -> ScrubError {
+        ScrubError::Unread("the member has stopped".to_owned())
     }
 }
 
 /// Returns whether an error means that the database has lost data. That includes a missing or
 /// unreadable file, which RocksDB reports as an I/O error.
-pub(super) fn is_about_data(damage: &Damage) -> bool {
+pub(super) fn is_data_loss(damage: &Damage) -> bool {
     match damage {
         Damage::Corrupt(_) => true,
         Damage::Io(text) => text.contains("No such file") || text.contains("Input/output error"),

@@ -7,7 +7,7 @@ use std::path::Path;
 use rustix::fs::{FsWord, StatFs, StatVfs, fstatvfs, statvfs};
 
 /// The `statfs` magic numbers of ext4 and XFS, which overwrite blocks in place.
-const OVERWRITING: [FsWord; 2] = [0xef53, 0x5846_5342];
+const IN_PLACE_FILE_SYSTEMS: [FsWord; 2] = [0xef53, 0x5846_5342];
 
 /// The size and free space of a file system, in bytes. Some, such as ramfs and many FUSE file
 /// systems, report no blocks at all. Measuring those returns an error; it does not mean full.
@@ -44,6 +44,6 @@ pub fn free_bytes(path: &Path) -> u64 {
 }
 
 /// Returns whether a file system is known to overwrite blocks in place: ext4 and XFS.
-pub(super) fn overwrites(found: rustix::io::Result<StatFs>) -> bool {
-    found.is_ok_and(|it| OVERWRITING.contains(&it.f_type))
+pub(super) fn overwrites_in_place(found: rustix::io::Result<StatFs>) -> bool {
+    found.is_ok_and(|it| IN_PLACE_FILE_SYSTEMS.contains(&it.f_type))
 }

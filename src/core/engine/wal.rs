@@ -5,7 +5,7 @@
 //! may have its full length while sectors in the middle read as zeros. RocksDB
 //! either refuses such a file or drops all that follows the first bad record,
 //! synced or not. To tell the two apart each batch of ours begins with a
-//! [`Mark`], which says up to which sequence number everything was synced when
+//! [`SyncMark`], which says up to which sequence number everything was synced when
 //! the batch was written.
 //!
 //! | the first bad record | behind it | outcome |
@@ -45,10 +45,10 @@ use super::pinned;
 use super::rocks_files::{CURRENT, wal_files};
 use kat_proto::varint;
 
-const BLOCK: usize = 32 << 10;
-const SECTOR: usize = 512;
+const BLOCK_BYTES: usize = 32 << 10;
+const SECTOR_BYTES: usize = 512;
 /// The size of a fragment's header, in bytes: checksum, length and kind.
-const HEADER: usize = 7;
+const FRAGMENT_HEADER_BYTES: usize = 7;
 /// Kinds of fragments: a whole record, or the first, a middle or the last part.
 const WHOLE: u8 = 1;
 const FIRST: u8 = 2;
@@ -56,12 +56,13 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 
 /// The size of the header of each batch, in bytes: the sequence number and the number of rows.
-const BATCH_HEADER: usize = 12;
-/// RocksDB's tag for data that only the write-ahead log holds, followed by the length of a `Mark`.
+const BATCH_HEADER_BYTES: usize = 12;
+/// RocksDB's tag for data that only the write-ahead log holds, followed by the length of a
+/// `SyncMark`.
 const MARK_TAG: [u8; 2] = [3, 12];
 /// The number of leading bytes of a batch that are examined: its header and its mark. They may span
 /// two blocks.
-const HEAD: usize = BATCH_HEADER + MARK_TAG.len() + 12;
+const BATCH_PREFIX_BYTES: usize = BATCH_HEADER_BYTES + MARK_TAG.len() + 12;
 
 /// RocksDB's tags of fields in a record of the MANIFEST.
 const LOG_NUMBER: u64 = 2;
@@ -70,7 +71,7 @@ const PREVIOUS_LOG_NUMBER: u64 = 9;
 
 /// A marker in each batch of RocksDB's write-ahead log that records how far the log was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct SyncMark {
     /// A number that differs between engines and is known to no client, so that a client's value
     /// cannot be mistaken for a batch.
     pub(super) key: u32,
@@ -78,7 +79,7 @@ pub(super) struct Mark {
     pub(super) synced: u64,
 }
 
-impl Mark {
+impl SyncMark {
     /// Encodes the mark as it is stored in the write-ahead log.
     pub(super) fn encode(self) -> [u8; 12] {
         let mut bytes = [0; 12];
@@ -88,17 +89,17 @@ impl Mark {
     }
 
     /// Decodes the mark of a batch, if the batch has one.
-    fn of(batch: &[u8]) -> Option<Mark> {
-        let rows = batch.get(BATCH_HEADER..)?.strip_prefix(&MARK_TAG)?;
+    fn of(batch: &[u8]) -> Option<SyncMark> {
+        let rows = batch.get(BATCH_HEADER_BYTES..)?.strip_prefix(&MARK_TAG)?;
         let (key, rest) = rows.split_first_chunk()?;
         let synced = rest.first_chunk()?;
-        Some(Mark { key: u32::from_le_bytes(*key), synced: u64::from_le_bytes(*synced) })
+        Some(SyncMark { key: u32::from_le_bytes(*key), synced: u64::from_le_bytes(*synced) })
     }
 }
 
 /// The first invalid record in a write-ahead log file or MANIFEST.
 #[derive(Debug)]
-struct Flaw {
+struct BadRecord {
     /// The byte offset at which the last valid record ends.
     end: usize,
     /// Whether a power cut can have caused the invalid record.
@@ -107,15 +108,15 @@ struct Flaw {
 
 /// The state gathered from the valid records that were read so far.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct ScanState {
     /// The last sequence number.
     last: u64,
-    /// The `Mark::key` of the last batch, or `None` if that batch has no mark.
+    /// The `SyncMark::key` of the last batch, or `None` if that batch has no mark.
     key: Option<u32>,
 }
 
 /// An unfinished write at the end of a file.
-pub(super) struct Torn {
+pub(super) struct TornWrite {
     path: PathBuf,
     end: usize,
     size: usize,
@@ -123,15 +124,15 @@ pub(super) struct Torn {
     later: Vec<PathBuf>,
 }
 
-impl Torn {
+impl TornWrite {
     /// Truncates the torn write, and empties the later files. The caller holds the engine's lock.
     pub(super) fn remove(&self) -> Result<(), Damage> {
-        let Torn { path, end, size, later } = self;
+        let TornWrite { path, end, size, later } = self;
         // The last file first: a power cut in between leaves the flaw in place.
         for path in later.iter().rev() {
-            cut(path, 0)?;
+            truncate_file(path, 0)?;
         }
-        cut(path, *end)?;
+        truncate_file(path, *end)?;
         let (event, file) = ("torn_write_removed", path.display().to_string());
         tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
         Ok(())
@@ -144,7 +145,7 @@ impl Torn {
 ///
 /// # Errors
 /// Synced data is damaged, or an I/O error occurs.
-pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
+pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Damage> {
     let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
     let manifest = match fs::read(folder.join(CURRENT)) {
         Ok(name) => folder.join(String::from_utf8_lossy(&name).trim_end()),
@@ -159,7 +160,7 @@ pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
     match (check_files(&logs, true), logs.split_first()) {
         (Err(Damage::Corrupt(_)), Some((path, later))) if !has_wal => {
             let size = read(path)?.len();
-            torn.push(Torn { path: path.clone(), end: 0, size, later: later.to_vec() });
+            torn.push(TornWrite { path: path.clone(), end: 0, size, later: later.to_vec() });
         }
         (checked, _) => torn.extend(checked?),
     }
@@ -167,19 +168,19 @@ pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
 }
 
 /// Finds the first bad record of the write-ahead log, synced or not.
-pub(super) fn first_flaw(folder: &Path) -> Option<Torn> {
-    let (logs, mut known) = (wal_files(folder).ok()?, Known::default());
+pub(super) fn first_flaw(folder: &Path) -> Option<TornWrite> {
+    let (logs, mut known) = (wal_files(folder).ok()?, ScanState::default());
     logs.iter().enumerate().find_map(|(number, path)| {
         let bytes = fs::read(path).ok()?;
-        let Flaw { end, .. } = find_flaw(&bytes, &mut known, true)?;
+        let BadRecord { end, .. } = find_flaw(&bytes, &mut known, true)?;
         let later = logs[number + 1..].to_vec();
-        Some(Torn { path: path.clone(), end, size: bytes.len(), later })
+        Some(TornWrite { path: path.clone(), end, size: bytes.len(), later })
     })
 }
 
 /// Makes a temporary directory that shows an engine without its torn writes: shortened copies of
 /// the files that have one, and links to the others.
-pub(super) fn preview(folder: &Path, torn: &[Torn]) -> io::Result<TempDir> {
+pub(super) fn preview(folder: &Path, torn: &[TornWrite]) -> io::Result<TempDir> {
     let preview_in = |parent: &Path| {
         let preview = tempfile::Builder::new().prefix("kat-agent-").tempdir_in(parent)?;
         fs::set_permissions(preview.path(), Permissions::from_mode(0o700))?;
@@ -202,26 +203,26 @@ pub(super) fn preview(folder: &Path, torn: &[Torn]) -> io::Result<TempDir> {
 }
 
 /// Finds the torn write like [`check`], in the consecutive files of one log.
-fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<Torn>, Damage> {
-    let mut known = Known::default();
+fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornWrite>, Damage> {
+    let mut known = ScanState::default();
     for (number, path) in paths.iter().enumerate() {
         let bytes = read(path)?;
-        let Some(Flaw { end, is_torn }) = find_flaw(&bytes, &mut known, has_marks) else {
+        let Some(BadRecord { end, is_torn }) = find_flaw(&bytes, &mut known, has_marks) else {
             continue;
         };
         let later = &paths[number + 1..];
         let behind = &bytes[end..];
         let mut was_synced =
-            if has_marks { covers(behind, known) } else { are_of_many_syncs(behind) };
+            if has_marks { proves_synced(behind, known) } else { spans_several_syncs(behind) };
         for path in later {
-            was_synced = was_synced || covers(&read(path)?, known);
+            was_synced = was_synced || proves_synced(&read(path)?, known);
         }
         let (file, size) = (path.display(), bytes.len());
         if was_synced || !is_torn {
             let why = if was_synced { "synced data is damaged" } else { "a record is damaged" };
             return Err(Damage::Corrupt(format!("{file}: {why} at byte {end} of {size}")));
         }
-        return Ok(Some(Torn { path: path.clone(), end, size, later: later.to_vec() }));
+        return Ok(Some(TornWrite { path: path.clone(), end, size, later: later.to_vec() }));
     }
     Ok(None)
 }
@@ -230,29 +231,29 @@ fn read(path: &Path) -> Result<Vec<u8>, Damage> {
     fs::read(path).map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
-fn cut(path: &Path, length: usize) -> Result<(), Damage> {
+fn truncate_file(path: &Path, length: usize) -> Result<(), Damage> {
     let cut = |file: File| file.set_len(length as u64).and_then(|()| file.sync_all());
     let outcome = pinned::open(path, |it| it).and_then(cut);
     outcome.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
 /// Reads the valid records of a file into `known`. Returns the first invalid record, if any.
-fn find_flaw(bytes: &[u8], known: &mut Known, has_marks: bool) -> Option<Flaw> {
+fn find_flaw(bytes: &[u8], known: &mut ScanState, has_marks: bool) -> Option<BadRecord> {
     let mut end = 0;
     loop {
         let (head, next) = match record(bytes, end) {
             Ok(Some(record)) => record,
             Ok(None) => return None,
-            Err(is_torn) => return Some(Flaw { end, is_torn }),
+            Err(is_torn) => return Some(BadRecord { end, is_torn }),
         };
         if let (true, Some((first, rows))) = (has_marks, sequence(&head)) {
-            let mark = Mark::of(&head);
+            let mark = SyncMark::of(&head);
             // If two files were written since the last sync, the second may have survived without
             // the end of the first.
             if mark.is_some_and(|mark| known.last > 0 && mark.synced <= known.last)
                 && first > known.last + 1
             {
-                return Some(Flaw { end, is_torn: true });
+                return Some(BadRecord { end, is_torn: true });
             }
             known.last = first.saturating_add(u64::from(rows)).saturating_sub(1);
             known.key = mark.map(|mark| mark.key);
@@ -297,8 +298,8 @@ fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
         if !matches!(next.kind, MIDDLE | LAST) {
             return Err(false);
         }
-        if head.len() < HEAD {
-            head.to_mut().extend(next.data.iter().take(HEAD));
+        if head.len() < BATCH_PREFIX_BYTES {
+            head.to_mut().extend(next.data.iter().take(BATCH_PREFIX_BYTES));
         }
         end = next.end;
         if next.kind == LAST {
@@ -309,30 +310,34 @@ fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
 
 /// Reads the fragment at offset `start`. `None` and the error mean the same as for `record`.
 fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
-    let left = BLOCK - start % BLOCK;
+    let left = BLOCK_BYTES - start % BLOCK_BYTES;
     // No header spans two blocks.
-    let start = if left < HEADER { start + left } else { start };
+    let start = if left < FRAGMENT_HEADER_BYTES { start + left } else { start };
     if start >= bytes.len() {
         return Ok(None);
     }
-    let limit = bytes.len().min(start - start % BLOCK + BLOCK);
-    let Some(header) = bytes[start..limit].first_chunk::<HEADER>() else { return Err(true) };
-    let end = start + HEADER + usize::from(u16::from_le_bytes([header[4], header[5]]));
+    let limit = bytes.len().min(start - start % BLOCK_BYTES + BLOCK_BYTES);
+    let Some(header) = bytes[start..limit].first_chunk::<FRAGMENT_HEADER_BYTES>() else {
+        return Err(true);
+    };
+    let end =
+        start + FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
     if end > limit {
         // The fragment was truncated with the file, unless only its length field is wrong.
-        let is_cut = limit == bytes.len() && !is_sound(&bytes[start..limit]);
+        let is_cut = limit == bytes.len() && !has_valid_checksum(&bytes[start..limit]);
         return Err(is_cut || has_hole(bytes, start..limit));
     }
-    if !is_sound(&bytes[start..end]) {
+    if !has_valid_checksum(&bytes[start..end]) {
         return Err(has_hole(bytes, start..end));
     }
-    Ok(Some(Fragment { kind: header[6], data: &bytes[start + HEADER..end], end }))
+    Ok(Some(Fragment { kind: header[6], data: &bytes[start + FRAGMENT_HEADER_BYTES..end], end }))
 }
 
 /// Returns whether a fragment's checksum is valid. RocksDB masks the CRC, because a CRC of data
 /// that contains CRCs is weak.
-fn is_sound(fragment: &[u8]) -> bool {
-    let sum = crc32c(&fragment[HEADER - 1..]).rotate_right(15).wrapping_add(0xa282_ead8);
+fn has_valid_checksum(fragment: &[u8]) -> bool {
+    let sum =
+        crc32c(&fragment[FRAGMENT_HEADER_BYTES - 1..]).rotate_right(15).wrapping_add(0xa282_ead8);
     fragment.starts_with(&sum.to_le_bytes())
 }
 
@@ -340,7 +345,7 @@ fn is_sound(fragment: &[u8]) -> bool {
 fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
     let Range { mut start, end } = range;
     while start < end {
-        let next = end.min(start - start % SECTOR + SECTOR);
+        let next = end.min(start - start % SECTOR_BYTES + SECTOR_BYTES);
         if bytes[start..next].iter().all(|byte| *byte == 0) {
             return true;
         }
@@ -351,19 +356,19 @@ fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
 
 /// Returns whether a record that starts after the first byte proves that the write following
 /// `known` was synced.
-fn covers(bytes: &[u8], known: Known) -> bool {
+fn proves_synced(bytes: &[u8], known: ScanState) -> bool {
     possible_records(bytes).any(|(fragment, head)| {
         let proves = known.key.is_none_or(|key| {
-            let mark = Mark::of(&head);
+            let mark = SyncMark::of(&head);
             mark.is_some_and(|mark| mark.key == key && mark.synced > known.last)
         });
-        proves && is_sound(fragment)
+        proves && has_valid_checksum(fragment)
     })
 }
 
 /// Returns whether the MANIFEST records after the first byte come from more than one sync.
-fn are_of_many_syncs(bytes: &[u8]) -> bool {
-    let records = possible_records(bytes).filter(|(fragment, _)| is_sound(fragment));
+fn spans_several_syncs(bytes: &[u8]) -> bool {
+    let records = possible_records(bytes).filter(|(fragment, _)| has_valid_checksum(fragment));
     let numbers: BTreeSet<_> = records.map(|(_, head)| next_file_number(&head)).collect();
     // Records without a number begin a MANIFEST, which is synced before it is used.
     numbers.len() > 1 || numbers.contains(&None)
@@ -372,16 +377,17 @@ fn are_of_many_syncs(bytes: &[u8]) -> bool {
 /// Yields the first fragment and the leading bytes of each record that may start after the first
 /// byte. Every offset is tried, because a damaged length hides where the next record starts.
 fn possible_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>)> {
-    let headers = bytes.windows(HEADER).enumerate().skip(1);
+    let headers = bytes.windows(FRAGMENT_HEADER_BYTES).enumerate().skip(1);
     let starts = headers.filter(|(_, header)| matches!(header[6], WHOLE | FIRST));
     starts.filter_map(|(start, header)| {
-        let end = start + HEADER + usize::from(u16::from_le_bytes([header[4], header[5]]));
+        let end =
+            start + FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
         let fragment = bytes.get(start..end)?;
-        let mut head = Cow::Borrowed(&fragment[HEADER..]);
-        if header[6] == FIRST && head.len() < HEAD {
+        let mut head = Cow::Borrowed(&fragment[FRAGMENT_HEADER_BYTES..]);
+        if header[6] == FIRST && head.len() < BATCH_PREFIX_BYTES {
             // The next fragment begins with the next block.
-            let next = bytes.get(end + HEADER..).unwrap_or_default();
-            head.to_mut().extend(next.iter().take(HEAD));
+            let next = bytes.get(end + FRAGMENT_HEADER_BYTES..).unwrap_or_default();
+            head.to_mut().extend(next.iter().take(BATCH_PREFIX_BYTES));
         }
         Some((fragment, head))
     })

@@ -12,13 +12,13 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::replica::Replica;
-use super::trust::writes;
+use super::trust::writes_at_revision;
 use crate::store::Reader;
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
 /// The number of most recent revisions whose keys are compared.
-const WINDOW: i64 = 1000;
+const COMPARED_REVISIONS: i64 = 1000;
 
 /// Checksums of what a store still has of the writes up to a revision. Comparing the witnesses of
 /// two stores shows whether they share a history.
@@ -26,7 +26,8 @@ const WINDOW: i64 = 1000;
 pub struct Witness {
     /// The checksum of the witnessed revision's writes; `None` if some may have been compacted.
     writes: Option<u32>,
-    /// The modification revision and checksum of each key that the last `WINDOW` revisions wrote.
+    /// The modification revision and checksum of each key that the last `COMPARED_REVISIONS`
+    /// revisions wrote.
     keys: BTreeSet<(i64, u32)>,
 }
 
@@ -43,7 +44,7 @@ impl Witness {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
             keys_only: true,
-            min_mod_revision: (revision - WINDOW).max(1),
+            min_mod_revision: (revision - COMPARED_REVISIONS).max(1),
             max_mod_revision: revision,
             ..at.clone()
         };
@@ -58,7 +59,10 @@ impl Witness {
             keys.insert((kv.mod_revision, crc32c(&kv.encode_to_vec())));
         }
         let add = |sum, (_, kv): &(bool, KeyValue)| crc32c_append(sum, &kv.encode_to_vec());
-        Some(Witness { writes: writes(reader, revision).map(|it| it.iter().fold(0, add)), keys })
+        Some(Witness {
+            writes: writes_at_revision(reader, revision).map(|it| it.iter().fold(0, add)),
+            keys,
+        })
     }
 
     /// Returns whether the store of `newer` continues this witness's store, which ends at

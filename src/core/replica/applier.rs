@@ -6,19 +6,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::compactor::Compactor;
-use super::counters::Operations;
+use super::counters::ApplyDurations;
 use super::failure::Failure;
 use super::fair::Meter;
-use super::flusher::SPARE_BYTES;
+use super::flusher::SPARE_DISK_BYTES;
 use super::inbox::Input;
 use super::options::Options;
-use super::received::Restored;
-use super::shared::Shared;
+use super::received::RestoredStore;
+use super::shared::ReplicaState;
 use crate::budget;
-use crate::consensus::Committed;
+use crate::consensus::CommittedEntry;
 use crate::store::{
-    Answer, Applied, Cost, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark,
-    key_text,
+    AppliedEntry, CommandOutcome, Cost, LeaseChange, ReducedAccess, Reply, Store, TokenChange,
+    group_of, has_mark, key_text,
 };
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
@@ -41,9 +41,9 @@ const UNFLUSHED_BYTES_USUAL: usize = 8 << 20;
 /// Applies committed entries to the store, which it alone owns.
 pub struct Applier {
     store: Store,
-    operations: Operations,
+    operations: ApplyDurations,
     slow_after: Duration,
-    shared: Arc<Shared>,
+    shared: Arc<ReplicaState>,
     compactor: Compactor,
     /// The meter of the connection that requested the last compaction, which pays for the purge.
     purge_meter: Meter,
@@ -58,18 +58,18 @@ pub struct Applier {
 }
 
 /// The memory, in bytes, that a queued entry uses in addition to its data.
-const ENTRY_OVERHEAD: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Returns the memory, in bytes, that a committed entry counts for in the applier's backlog.
-pub(super) fn weight(entry: &Committed) -> usize {
-    entry.data.len() + ENTRY_OVERHEAD
+pub(super) fn backlog_bytes(entry: &CommittedEntry) -> usize {
+    entry.data.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl Applier {
     /// Creates the applier, which takes ownership of the store.
-    pub(super) fn new(store: Store, shared: Arc<Shared>, options: &Options) -> Applier {
+    pub(super) fn new(store: Store, shared: Arc<ReplicaState>, options: &Options) -> Applier {
         let compactor = Compactor::new(&shared.reader, options.compaction_pause);
-        let operations = Operations::new(&shared.counters);
+        let operations = ApplyDurations::new(&shared.counters);
         Applier {
             store,
             operations,
@@ -89,8 +89,8 @@ impl Applier {
     /// - Calls that wait for an entry in the snapshot get no result: they time out, so their
     ///   clients see that the outcome is unknown.
     /// - Users must log in again, because the snapshot does not say which tokens were revoked.
-    pub fn replace(&mut self, restored: Restored) {
-        let Restored { store, generation, index, term } = restored;
+    pub fn replace(&mut self, restored: RestoredStore) {
+        let RestoredStore { store, generation, index, term } = restored;
         self.shared.tokens.on_applied(vec![TokenChange::Cleared], self.shared.now());
         self.store.replace(store);
         let shared = &self.shared;
@@ -102,7 +102,7 @@ impl Applier {
         (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
         // The snapshot may have reduced the permissions of any user.
         shared.journal.clear();
-        shared.watchers.recheck(&[Reduced::OfAll]);
+        shared.watchers.recheck(&[ReducedAccess::OfAll]);
         shared.progress.on_applied(index, term);
         shared.progress.notify_all();
         shared.watchers.publish(Vec::new(), Revision(reader.revision()));
@@ -112,15 +112,15 @@ impl Applier {
 
     /// Applies entries in order, completes the waiting calls, and publishes watch events. Entries
     /// that a snapshot already covers are skipped.
-    pub fn turn(&mut self, entries: Vec<Committed>) {
+    pub fn turn(&mut self, entries: Vec<CommittedEntry>) {
         let format = self.shared.reader.format();
         for entry in entries {
             if entry.index > self.shared.progress.applied() {
                 self.shared.write_meter.clone().run(|| self.apply(&entry));
             }
-            self.unflushed += weight(&entry);
+            self.unflushed += backlog_bytes(&entry);
             self.unflushed_entries += 1;
-            self.shared.progress.settle(weight(&entry));
+            self.shared.progress.subtract_backlog(backlog_bytes(&entry));
         }
         if self.shared.reader.format() != format {
             // A flush is due at once: the flusher upgrades the log after it.
@@ -133,7 +133,7 @@ impl Applier {
     pub fn maybe_purge(&mut self) -> Option<Duration> {
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
-            if self.shared.reader.free_bytes() < SPARE_BYTES {
+            if self.shared.reader.free_bytes() < SPARE_DISK_BYTES {
                 // Request a flush, which frees the disk space of the purged rows.
                 self.unflushed_entries = self.flush_after.max(1);
             }
@@ -146,11 +146,11 @@ impl Applier {
             // The caller may have gone.
             waiter.send(()).ok();
         }
-        self.compactor.patience(self.shared.now())
+        self.compactor.time_to_next_slice(self.shared.now())
     }
 
     /// Whether a purge of compacted rows or a flush is due.
-    pub(super) fn has_chores(&self) -> bool {
+    pub(super) fn is_purge_or_flush_due(&self) -> bool {
         self.compactor.is_due(self.shared.now()) || self.is_flush_due()
     }
 
@@ -159,7 +159,7 @@ impl Applier {
     pub(super) fn take_flush_due(&mut self) -> bool {
         let is_due = self.is_flush_due();
         if is_due {
-            let Shared { progress, reader, .. } = &*self.shared;
+            let ReplicaState { progress, reader, .. } = &*self.shared;
             progress.flush_lag.on_requested(self.unflushed as u64, reader.free_bytes());
             (self.unflushed, self.unflushed_entries) = (0, 0);
         }
@@ -177,7 +177,7 @@ impl Applier {
             }
     }
 
-    fn apply(&mut self, entry: &Committed) {
+    fn apply(&mut self, entry: &CommittedEntry) {
         let shared = &self.shared;
         let began = shared.now();
         self.costs.clear();
@@ -188,9 +188,9 @@ impl Applier {
         for answer in &applied.answers {
             self.operations.observe(answer.operation, answer.outcome.is_ok(), took);
         }
-        self.count(&applied);
+        self.update_counters(&applied);
         if took > self.slow_after && !applied.answers.is_empty() {
-            self.tell_slow(entry, &applied, took);
+            self.log_slow_apply(entry, &applied, took);
         }
         if has_mark(&entry.data, &applied) {
             shared.scrubs.on_mark(&shared.reader);
@@ -234,22 +234,23 @@ impl Applier {
         if !applied.answers.is_empty() {
             self.charge(&applied.answers);
             let shared = &self.shared;
-            let ours = applied.answers.into_iter().filter_map(|Answer { id, outcome, .. }| {
-                Some((shared.own_count(id)?, outcome.map_err(Failure::Rejected)))
-            });
+            let ours =
+                applied.answers.into_iter().filter_map(|CommandOutcome { id, outcome, .. }| {
+                    Some((shared.own_proposal_number(id)?, outcome.map_err(Failure::Rejected)))
+                });
             shared.pending.complete(ours);
         }
     }
 
     /// Charges the CPU time since the previous entry to the connections that proposed this entry.
-    fn charge(&mut self, answers: &[Answer]) {
+    fn charge(&mut self, answers: &[CommandOutcome]) {
         let shared = &self.shared;
         if answers.iter().any(is_compaction) {
             self.purge_meter = Meter::default();
         }
         let nanos = shared.write_meter.divide(&self.costs, shared.reader.member_count());
         let all = answers.iter().zip(&self.costs);
-        let ours = all.filter_map(|work| Some((shared.own_count(work.0.id)?, work)));
+        let ours = all.filter_map(|work| Some((shared.own_proposal_number(work.0.id)?, work)));
         shared.pending.charge(ours, |meter, (answer, cost)| {
             meter.add(nanos(*cost), cost.keys());
             if is_compaction(answer) {
@@ -258,7 +259,7 @@ impl Applier {
         });
     }
 
-    fn tell_slow(&self, entry: &Committed, applied: &Applied, took: Duration) {
+    fn log_slow_apply(&self, entry: &CommittedEntry, applied: &AppliedEntry, took: Duration) {
         let (count, bytes) = (applied.answers.len(), entry.data.len());
         let first = applied.answers.first().map_or("", |answer| answer.operation);
         let heaviest = (0..self.costs.len()).max_by_key(|place| self.costs[*place].price());
@@ -278,7 +279,7 @@ impl Applier {
         self.shared.counters.slow_applies.inc();
     }
 
-    fn count(&self, applied: &Applied) {
+    fn update_counters(&self, applied: &AppliedEntry) {
         let counters = &self.shared.counters;
         let mut deleted = 0;
         for answer in &applied.answers {
@@ -288,7 +289,7 @@ impl Applier {
                     deleted += response.deleted.unsigned_abs();
                 }
                 Ok(Reply::Txn(txn)) => {
-                    let done = Done::of(txn);
+                    let done = TxnOpCounts::of(txn);
                     counters.ranges.inc_by(done.ranges);
                     counters.deletes.inc_by(done.deletes);
                     counters.txns.inc_by(u64::from(done.ranges + done.deletes + done.puts > 1));
@@ -326,14 +327,14 @@ impl Applier {
     }
 }
 
-fn is_compaction(answer: &Answer) -> bool {
+fn is_compaction(answer: &CommandOutcome) -> bool {
     matches!(answer.outcome, Ok(Reply::Compact(_)))
 }
 
 /// The numbers of operations that a txn has run, for the metrics. As in etcd, only a txn with more
 /// than one operation counts as a txn.
 #[derive(Default)]
-struct Done {
+struct TxnOpCounts {
     ranges: u64,
     deletes: u64,
     puts: u64,
@@ -341,9 +342,9 @@ struct Done {
     deleted: u64,
 }
 
-impl Done {
-    fn of(txn: &TxnResponse) -> Done {
-        let mut done = Done::default();
+impl TxnOpCounts {
+    fn of(txn: &TxnResponse) -> TxnOpCounts {
+        let mut done = TxnOpCounts::default();
         done.add(txn);
         done
     }

@@ -1,4 +1,4 @@
-//! [`Changes`]: the queue of membership changes that wait to be proposed.
+//! [`ChangeQueue`]: the queue of membership changes that wait to be proposed.
 //!
 //! raft allows one pending change, and turns any further change into an empty entry, whose caller
 //! would wait forever. So changes wait here, on the leader, including those that other members have
@@ -17,14 +17,14 @@ use std::time::Duration;
 use super::change_check::ChangeCheck;
 use super::failure::Unavailable;
 use super::inbox::Proposal;
-use super::shared::Shared;
-use crate::consensus::{Change, Committed, Core, Role};
+use super::shared::ReplicaState;
+use crate::consensus::{Change, CommittedEntry, Core, Role};
 use crate::store::{GRANTS_FORMAT, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 
 /// The queue length at which forwarded membership changes are dropped. The member that forwarded a
 /// dropped change repeats it.
-const FORWARDED_MAX: usize = 256;
+const QUEUED_CHANGES_MAX: usize = 256;
 /// How long a proposed membership change may stay uncommitted before it is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The delay between the end of a member's leadership and its removal. The member still has to
@@ -33,8 +33,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// The queue of membership changes. Only the first change may have been proposed.
 #[derive(Default)]
-pub(super) struct Changes {
-    waiting: VecDeque<Waiting>,
+pub(super) struct ChangeQueue {
+    waiting: VecDeque<QueuedChange>,
     /// The term and index of the proposed entry that finishes a migration, until it is applied.
     finishing: Option<(Term, LogIndex)>,
     /// The last committed entry that the driver has seen.
@@ -46,7 +46,7 @@ pub(super) struct Changes {
     other_leader: Option<(MemberId, Duration)>,
 }
 
-struct Waiting {
+struct QueuedChange {
     /// The change for raft; `None` for an update of peer URLs, which is proposed only once.
     change: Option<Change>,
     /// The encoded command that the store applies.
@@ -72,12 +72,12 @@ struct Attempt {
     deadline: Duration,
 }
 
-impl Changes {
+impl ChangeQueue {
     /// Queues the membership change of a caller on this member.
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
         let (count, check) = (Some(proposal.count), proposal.check.take());
         let entry = proposal.into_entry();
-        self.waiting.push_back(Waiting {
+        self.waiting.push_back(QueuedChange {
             change,
             entry,
             count,
@@ -89,12 +89,12 @@ impl Changes {
 
     /// Proposes the entry that finishes a migration, if this member is the leader, the membership
     /// still equals `members`, and no change is pending. Later changes wait until it is applied.
-    pub(super) fn finish(
+    pub(super) fn propose_migration_finish(
         &mut self,
         members: &Membership,
         proposal: Proposal,
         core: &mut Core,
-        shared: &Shared,
+        shared: &ReplicaState,
     ) {
         let (role, count) = (core.role(), proposal.count);
         let is_settled = role.is_leader && core.may_change();
@@ -119,9 +119,9 @@ impl Changes {
         let attempt = Some(Attempt { checked_at, term: None, deadline: now + RETRY_AFTER });
         self.waiting.retain(|waiting| waiting.count.is_some() || waiting.entry != entry);
         let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
-        if !is_own && self.waiting.len() < FORWARDED_MAX {
+        if !is_own && self.waiting.len() < QUEUED_CHANGES_MAX {
             let change = Some(change);
-            self.waiting.push_back(Waiting {
+            self.waiting.push_back(QueuedChange {
                 change,
                 entry,
                 count: None,
@@ -133,7 +133,7 @@ impl Changes {
     }
 
     /// Removes newly committed changes from the queue. The applier answers their callers.
-    pub(super) fn on_committed(&mut self, entries: &[Committed]) {
+    pub(super) fn on_committed(&mut self, entries: &[CommittedEntry]) {
         for entry in entries {
             self.skip_to(LogIndex(entry.index.0 - 1));
             self.committed = self.committed.max(entry.index);
@@ -155,7 +155,7 @@ impl Changes {
     }
 
     /// Proposes the first queued change, unless another change is in progress.
-    pub(super) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
+    pub(super) fn propose(&mut self, core: &mut Core, shared: &ReplicaState, now: Duration) {
         let role = core.role();
         if let Some(leader) = role.leader.filter(|_| !role.is_leader) {
             self.other_leader = Some((leader, now));
@@ -187,7 +187,8 @@ impl Changes {
                 self.waiting.pop_front();
                 continue;
             }
-            if next.change == Some(Change::Leave(shared.identity.member)) && hands_over(core, role)
+            if next.change == Some(Change::Leave(shared.identity.member))
+                && transfer_before_removal(core, role)
             {
                 return;
             }
@@ -216,7 +217,7 @@ impl Changes {
     }
 
     /// Drops the changes whose callers have gone, and forwarded changes with an outdated check.
-    fn forget_outdated(&mut self, shared: &Shared, now: Duration) {
+    fn forget_outdated(&mut self, shared: &ReplicaState, now: Duration) {
         let is_current = |it: Attempt| self.last_change <= it.checked_at && now < it.deadline;
         self.waiting.retain(|waiting| match (waiting.count, waiting.change) {
             (Some(count), _) => shared.pending.is_waiting_untimed(count),
@@ -231,7 +232,7 @@ impl Changes {
 ///
 /// If a leader removed itself, the last other member might never learn that the removal was
 /// committed, and wait for the vote of a member that is gone.
-fn hands_over(core: &mut Core, role: Role) -> bool {
+fn transfer_before_removal(core: &mut Core, role: Role) -> bool {
     if !role.is_leader || core.is_sole_voter() {
         return false;
     }

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use super::clock::unix_seconds;
-use super::shared::Shared;
-use crate::store::{Purged, Reader, Store};
+use super::shared::ReplicaState;
+use crate::store::{FinishedPurge, Reader, Store};
 
 /// The pause after each purged slice when there is nothing to apply. It limits purging to a
 /// fraction of one core, however many rows there are.
-const PAUSE: Duration = Duration::from_millis(2);
+const IDLE_SLICE_PAUSE: Duration = Duration::from_millis(2);
 /// The delay before a full store purges the compacted rows that it has kept for lists in progress.
 /// A list that has read nothing during the delay loses those rows.
-const REPEAT_AFTER: Duration = Duration::from_secs(10);
+const REPEAT_PURGE_AFTER: Duration = Duration::from_secs(10);
 
 /// Schedules the purge of compacted rows, one slice at a time.
 pub(super) struct Compactor {
@@ -57,17 +57,17 @@ impl Compactor {
     }
 
     /// Returns how long an idle applier waits before the next slice; `None` if no purge is pending.
-    pub(super) fn patience(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn time_to_next_slice(&self, now: Duration) -> Option<Duration> {
         let next = if self.is_behind { Some(self.due) } else { self.repeat_at };
-        next.map(|next| next.saturating_sub(now).max(PAUSE))
+        next.map(|next| next.saturating_sub(now).max(IDLE_SLICE_PAUSE))
     }
 
     /// Purges a slice, if one is due. Returns true if that slice finished the purge.
-    pub(super) fn maybe_purge(&mut self, store: &mut Store, shared: &Shared) -> bool {
+    pub(super) fn maybe_purge(&mut self, store: &mut Store, shared: &ReplicaState) -> bool {
         let began = shared.now();
         if self.repeat_at.is_some_and(|at| at <= began) {
             self.is_behind |= store.maybe_repeat_purge();
-            self.repeat_at = store.has_leftovers().then_some(began + REPEAT_AFTER);
+            self.repeat_at = store.has_unpurged_rows().then_some(began + REPEAT_PURGE_AFTER);
         }
         if !self.is_due(began) {
             return false;
@@ -75,21 +75,21 @@ impl Compactor {
         self.is_behind = store.purge();
         let now = shared.now();
         self.due = now + self.pause.unwrap_or_default();
-        self.repeat_at = store.has_leftovers().then_some(now + REPEAT_AFTER);
+        self.repeat_at = store.has_unpurged_rows().then_some(now + REPEAT_PURGE_AFTER);
         let took = now.saturating_sub(began);
         shared.counters.purge_slices.observe(took.as_secs_f64() * 1000.0);
         if let Some(purged) = store.take_purged() {
             let since = self.began.take().unwrap_or(began);
             self.began = self.is_behind.then_some(now);
-            tell(purged, now.saturating_sub(since), shared);
+            report_purge(purged, now.saturating_sub(since), shared);
         }
         !self.is_behind
     }
 }
 
 /// Updates the metrics and logs a line for a compaction whose purge has finished.
-fn tell(purged: Purged, took: Duration, shared: &Shared) {
-    let Purged { revision, rows, hash } = purged;
+fn report_purge(purged: FinishedPurge, took: Duration, shared: &ReplicaState) {
+    let FinishedPurge { revision, rows, hash } = purged;
     let counters = &shared.counters;
     counters.purged_rows.inc_by(rows);
     counters.purges.observe(took.as_secs_f64() * 1000.0);

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::failure::{Failure, Outcome, Unavailable};
 use super::inbox::{Input, Proposal};
 use super::replica::Replica;
-use super::shared::Shared;
+use super::shared::ReplicaState;
 use crate::consensus::transfer;
 use crate::store::stock::Release;
 use crate::store::{self, Caller, MIGRATED_FORMAT, Membership, Rejection, Request};
@@ -16,9 +16,9 @@ use kat_proto::ids::{MemberId, ProposalId};
 use kat_proto::kat::log::{ClusterVersion, Stamp};
 
 /// The initial buffer size for an encoded command, in bytes. Most commands fit.
-const COMMAND_BYTES: usize = 512;
+const COMMAND_BUFFER_BYTES: usize = 512;
 
-impl Shared {
+impl ReplicaState {
     /// Encodes a request as a proposal. `count` is the proposal number, or 0 if no caller waits.
     pub(super) fn encode(
         &self,
@@ -39,14 +39,14 @@ impl Shared {
         stamp: Option<&Stamp>,
     ) -> Result<Proposal, Rejection> {
         if !self.reader.is_compatible() {
-            return Ok(self.encode_own(count, caller, request, stamp));
+            return Ok(self.encode_in_kat_format(count, caller, request, stamp));
         }
         let id = self.migration.request_id(count);
         let command = store::stock::encode(&self.reader, id, caller, request)?;
         Ok(Proposal { count, command, is_etcd: true, check: None })
     }
 
-    fn encode_own(
+    fn encode_in_kat_format(
         &self,
         count: u64,
         caller: &Caller,
@@ -54,13 +54,13 @@ impl Shared {
         stamp: Option<&Stamp>,
     ) -> Proposal {
         let id = ProposalId { member: self.identity.member, boot: self.boot, count };
-        let mut command = Vec::with_capacity(COMMAND_BYTES);
+        let mut command = Vec::with_capacity(COMMAND_BUFFER_BYTES);
         store::append_stamped(&mut command, id, caller, request, stamp);
         Proposal { count, command, is_etcd: false, check: None }
     }
 
     /// Encodes a request that the leader makes itself, such as a lease expiry, as log entries.
-    pub(super) fn entries(&self, request: Request) -> Vec<Vec<u8>> {
+    pub(super) fn encode_leader_entries(&self, request: Request) -> Vec<Vec<u8>> {
         let entry = |caller: Caller, request| self.encode(0, &caller, request).ok();
         let proposals: Vec<_> = match request {
             // etcd refuses a revocation without a user while authentication is on.
@@ -74,7 +74,7 @@ impl Shared {
     }
 
     /// Returns the proposal number in `id`, if this member has proposed it since its last start.
-    pub(super) fn own_count(&self, id: ProposalId) -> Option<u64> {
+    pub(super) fn own_proposal_number(&self, id: ProposalId) -> Option<u64> {
         match id.member {
             MemberId(0) => self.migration.count(id.count),
             member => (member == self.identity.member && id.boot == self.boot).then_some(id.count),
@@ -121,7 +121,9 @@ impl Replica {
     #[doc(hidden)]
     pub fn close_way_back(&self) -> Result<(), Unavailable> {
         let log = self.shared().migration.log.upgrade().ok_or(Unavailable::Stopped)?;
-        self.shared().contain(|| transfer::close_way_back(&*log)).ok_or(Unavailable::Stopped)
+        self.shared()
+            .run_unless_crashed(|| transfer::close_way_back(&*log))
+            .ok_or(Unavailable::Stopped)
     }
 
     /// Whether this member has begun to finish a migration, and so may not go back to etcd.
@@ -153,7 +155,7 @@ impl Replica {
             shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
         let (format, writer) = (MIGRATED_FORMAT, env!("CARGO_PKG_VERSION").to_owned());
         let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
-        let proposal = shared.encode_own(count, &Caller::default(), request, None);
+        let proposal = shared.encode_in_kat_format(count, &Caller::default(), request, None);
         shared.inbox.push(Input::Finish(members, proposal));
         Ok(outcome)
     }

@@ -99,15 +99,15 @@ impl Counters {
 }
 
 /// Records the apply durations of operations, and caches the histogram of each operation's name.
-pub(super) struct Operations {
+pub(super) struct ApplyDurations {
     family: HistogramVec,
     known: Vec<(&'static str, [Histogram; 2])>,
 }
 
-impl Operations {
+impl ApplyDurations {
     /// Creates a recorder with an empty cache of histograms.
-    pub(super) fn new(counters: &Counters) -> Operations {
-        Operations { family: counters.operations.clone(), known: Vec::new() }
+    pub(super) fn new(counters: &Counters) -> ApplyDurations {
+        ApplyDurations { family: counters.operations.clone(), known: Vec::new() }
     }
 
     /// Records how long the operation `name` took to apply.

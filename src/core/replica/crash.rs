@@ -22,7 +22,7 @@ impl Crash {
     /// Runs `work` and records any panic; `None` if the member has crashed, now or earlier. A lock
     /// that the caller holds is kept until the panic is recorded, so its next holder sees the
     /// crash.
-    pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+    pub(super) fn run_unless_crashed<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         if self.reason.get().is_some() {
             return None;
         }
@@ -54,9 +54,9 @@ mod tests {
     #[test]
     fn no_work_runs_after_a_panic() {
         let crash = Crash::default();
-        assert_eq!(crash.contain(|| 1), Some(1));
-        assert_eq!(crash.contain(|| panic!("disk {}", "full")), None::<()>);
-        assert_eq!(crash.contain(|| 2), None);
+        assert_eq!(crash.run_unless_crashed(|| 1), Some(1));
+        assert_eq!(crash.run_unless_crashed(|| panic!("disk {}", "full")), None::<()>);
+        assert_eq!(crash.run_unless_crashed(|| 2), None);
         assert_eq!(crash.reason(), Some(&crate::engine::Cause::Other.with("disk full")));
     }
 }

@@ -7,22 +7,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::applier::{BACKLOG_BYTES_MAX, weight};
-use super::changes::Changes;
+use super::applier::{BACKLOG_BYTES_MAX, backlog_bytes};
+use super::changes::ChangeQueue;
 use super::failure::Unavailable;
 use super::inbox::{Input, PROPOSAL_BYTES_MAX, Proposal};
-use super::lag::Lag;
+use super::lag::SlowDiskDetector;
 use super::leases::checkpoints::Checkpoints;
 use super::leases::revocations::revoked_by;
 use super::proposals::batches::{Batch, pack};
-use super::proposals::forwarded::Forwarded;
-use super::reads::rounds::Reads;
-use super::received::{Received, Restored};
-use super::shared::Shared;
+use super::proposals::forwarded::ForwardedProposals;
+use super::reads::rounds::ReadIndexRounds;
+use super::received::{ReceivedSnapshot, RestoredStore};
+use super::shared::ReplicaState;
 use super::status::Status;
 use super::watchdog::Watchdog;
 use crate::budget;
-use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn, transfer};
+use crate::consensus::{Change, CommittedEntry, Core, Fetch, LogWrite, Role, Turn, transfer};
 use crate::store;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::log::LeaseExpire;
@@ -37,9 +37,9 @@ pub struct Outbox {
     /// Writes for the raft log on disk.
     pub writes: Vec<LogWrite>,
     /// A snapshot that must replace the store before any entry of `committed` is applied.
-    pub restored: Option<Restored>,
+    pub restored: Option<RestoredStore>,
     /// Committed entries for the applier.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// Entries to read from the log's disk, without delaying the next turn.
     pub fetches: Vec<Fetch>,
     /// Whether the member was asked to stop, and has nothing left to wait for.
@@ -53,32 +53,32 @@ const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
 const EXPIRE_EVERY: Duration = Duration::from_millis(500);
 /// The maximum number of leases that one entry expires. With stock etcd members, each check
 /// proposes only one such batch, which is etcd's own pace.
-const EXPIRE_MAX: usize = 500;
+const EXPIRE_LEASES_MAX: usize = 500;
 /// The number of keys at which an expiry entry takes no further lease. All writes and linearizable
 /// reads wait while that entry is applied.
 const EXPIRE_KEYS_MAX: usize = 10_000;
 /// The age, in ticks, at which an unanswered proposal may be lost and may release its ticket.
-const LOST_TICKS: u32 = 3;
+const PROPOSAL_LOST_TICKS: u32 = 3;
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
-const STOP_PATIENCE: Duration = Duration::from_secs(1);
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs raft for one member: its ticks, messages, proposals, reads and lease expiries.
 pub struct Driver {
     core: Core,
-    shared: Arc<Shared>,
-    reads: Reads,
+    shared: Arc<ReplicaState>,
+    reads: ReadIndexRounds,
     /// This member's proposals that wait until a leader accepts proposals.
     held: VecDeque<Proposal>,
     held_bytes: usize,
     /// Proposals that other members have forwarded, and that wait for a leader.
-    forwarded: Forwarded,
+    forwarded: ForwardedProposals,
     /// Membership changes, which are proposed one at a time.
-    changes: Changes,
+    changes: ChangeQueue,
     /// A snapshot that raft has accepted, and that the log on disk does not record yet.
-    restoring: Option<Received>,
+    restoring: Option<ReceivedSnapshot>,
     /// The memory, in bytes, of the log writes that the writer has not completed.
     unwritten: usize,
-    lag: Lag,
+    lag: SlowDiskDetector,
     watchdog: Watchdog,
     /// Whether stalls that the watchdog finds are reported to raft.
     acts_on_stalls: bool,
@@ -98,22 +98,22 @@ pub struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(core: Core, shared: Arc<Shared>) -> Driver {
+    pub(super) fn new(core: Core, shared: Arc<ReplicaState>) -> Driver {
         let now = shared.now();
         let heartbeat = shared.timings.heartbeat;
         // A sole voter has campaigned: its first turn is due at once.
         let next_tick = if core.is_sole_voter() { now } else { now + heartbeat };
         Driver {
             core,
-            reads: Reads::new(shared.timings.request_timeout),
+            reads: ReadIndexRounds::new(shared.timings.request_timeout),
             held: VecDeque::new(),
             held_bytes: 0,
-            forwarded: Forwarded::default(),
-            changes: Changes::default(),
+            forwarded: ForwardedProposals::default(),
+            changes: ChangeQueue::default(),
             restoring: None,
             shared,
             unwritten: 0,
-            lag: Lag::default(),
+            lag: SlowDiskDetector::default(),
             watchdog: Watchdog::default(),
             acts_on_stalls: true,
             asked_in: Term::default(),
@@ -159,8 +159,10 @@ impl Driver {
                     }
                 }
                 Input::Proposals(more) => proposals.extend(more),
-                Input::Reads(reads) => reads.into_iter().for_each(|read| self.reads.ask(read, now)),
-                other => self.take(other, now),
+                Input::Reads(reads) => {
+                    reads.into_iter().for_each(|read| self.reads.push(read, now));
+                }
+                other => self.handle_input(other, now),
             }
         }
         self.core.on_applied(self.shared.progress.applied());
@@ -178,11 +180,11 @@ impl Driver {
             proposals = held.chain(proposals).collect();
         }
         self.propose(proposals);
-        self.keep_leases(now);
+        self.maintain_leases(now);
         let mut turn = self.run_core(now);
         self.changes.on_committed(&turn.committed);
-        let committed = turn.committed.iter().map(weight).sum();
-        self.shared.progress.expect(committed);
+        let committed = turn.committed.iter().map(backlog_bytes).sum();
+        self.shared.progress.add_backlog(committed);
         self.watchdog.on_turn(&turn, committed);
         self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
         self.publish_status();
@@ -200,7 +202,7 @@ impl Driver {
         if self.asked_in != term && self.core.is_term_committed() {
             // The leader has dropped the ReadIndex requests from before its first commit.
             self.asked_in = term;
-            self.reads.ask_again();
+            self.reads.retry_round();
         }
         let mut all = Turn::default();
         loop {
@@ -220,7 +222,7 @@ impl Driver {
     }
 
     /// Handles one of the less frequent inputs.
-    fn take(&mut self, input: Input, now: Duration) {
+    fn handle_input(&mut self, input: Input, now: Duration) {
         match input {
             Input::Message(message) => self.on_message(message, now),
             Input::Durable(index, free) => self.core.on_durable(index, free),
@@ -230,7 +232,12 @@ impl Driver {
             }
             Input::Change(change, proposal) => self.changes.push(change, proposal),
             Input::Finish(members, proposal) => {
-                self.changes.finish(&members, proposal, &mut self.core, &self.shared);
+                self.changes.propose_migration_finish(
+                    &members,
+                    proposal,
+                    &mut self.core,
+                    &self.shared,
+                );
             }
             Input::Changed(index, is_done) => self.on_changed(index, is_done),
             Input::Transfer(to) => self.core.transfer_leader(to),
@@ -238,7 +245,7 @@ impl Driver {
             Input::Gone(member) => self.on_gone(member),
             Input::SnapshotSent(to, has_arrived) => self.core.on_snapshot_sent(to, has_arrived),
             Input::Probe(answer) => self.reads.probe(answer, now),
-            Input::Stop => self.stop_by = Some(now + STOP_PATIENCE),
+            Input::Stop => self.stop_by = Some(now + STOP_DRAIN_TIMEOUT),
             // Callers may have gone.
             Input::Matched(answer) => drop(answer.send(self.core.matched())),
             Input::Last(answer) => drop(answer.send(self.core.last())),
@@ -277,7 +284,7 @@ impl Driver {
 
     /// Offers raft the leader's snapshot. An unneeded snapshot is returned as the error, because
     /// freeing a large store is slow and a turn must not block.
-    fn restore(&mut self, received: Box<Received>) -> Result<(), Box<Received>> {
+    fn restore(&mut self, received: Box<ReceivedSnapshot>) -> Result<(), Box<ReceivedSnapshot>> {
         if !self.core.restore(received.message.clone(), received.restored.generation) {
             return Err(received);
         }
@@ -314,7 +321,7 @@ impl Driver {
     }
 
     fn on_message(&mut self, message: peer::Message, now: Duration) {
-        if !is_known(&message) {
+        if !has_known_commands(&message) {
             let from = MemberId(message.from);
             tracing::warn!(%from, "a member of another version proposed an unknown command");
             return;
@@ -360,8 +367,8 @@ impl Driver {
         self.core.tick();
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.shared.admission.on_tick(self.shared.timings.heartbeat);
-        self.maybe_yield();
-        self.count_late(now.saturating_sub(self.next_tick));
+        self.maybe_transfer_for_slow_disk();
+        self.count_late_heartbeat(now.saturating_sub(self.next_tick));
         self.next_tick += self.shared.timings.heartbeat;
         if self.next_tick <= now {
             // After a suspend the missed ticks are dropped, so that they cause no election.
@@ -376,7 +383,8 @@ impl Driver {
         }
         let (role, timings) = (self.core.role(), &self.shared.timings);
         let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied();
-        let due = (now + timings.request_timeout).saturating_sub(timings.heartbeat * LOST_TICKS);
+        let due =
+            (now + timings.request_timeout).saturating_sub(timings.heartbeat * PROPOSAL_LOST_TICKS);
         pending.release_lost(due, is_idle);
         let expired = pending.expire(now);
         self.shared.counters.proposals_failed.inc_by(expired as u64);
@@ -387,7 +395,7 @@ impl Driver {
     }
 
     /// Transfers leadership if this leader writes its log more slowly than the quorum does.
-    fn maybe_yield(&mut self) {
+    fn maybe_transfer_for_slow_disk(&mut self) {
         let role = self.core.role();
         let leads = role.is_leader && !self.core.is_sole_voter();
         // A writer that applies a long entry is late through no fault of the disk.
@@ -403,7 +411,7 @@ impl Driver {
     }
 
     /// Counts and logs a leader's heartbeat that is `late` by more than one heartbeat interval.
-    fn count_late(&self, late: Duration) {
+    fn count_late_heartbeat(&self, late: Duration) {
         let heartbeat = self.shared.timings.heartbeat;
         if late <= heartbeat || self.core.is_sole_voter() || !self.core.role().is_leader {
             return;
@@ -451,7 +459,7 @@ impl Driver {
     /// - Timing starts once the first entry of the term is applied. An earlier leader's revocations
     ///   are applied by then, so no client can renew a lease that is already revoked.
     /// - An expiry is never forwarded: only the leader's clock may expire a lease.
-    fn keep_leases(&mut self, now: Duration) {
+    fn maintain_leases(&mut self, now: Duration) {
         let role = self.core.role();
         let lessor = &self.shared.lessor;
         if self.leads_since.is_some_and(|(term, _)| !role.is_leader || term != role.term) {
@@ -463,7 +471,7 @@ impl Driver {
             return;
         }
         if self.leads_since.is_none() {
-            self.reads.ask_again();
+            self.reads.retry_round();
         }
         let since = *self.leads_since.get_or_insert((role.term, role.commit));
         if self.core.is_only_member() {
@@ -488,13 +496,13 @@ impl Driver {
 
     /// Proposes one batch of expired leases: many with few keys, or one with any number of keys.
     fn expire_leases(&mut self, now: Duration) {
-        let Shared { lessor, reader, .. } = &*self.shared;
+        let ReplicaState { lessor, reader, .. } = &*self.shared;
         self.next_expiry = now + EXPIRE_EVERY;
-        let expired = lessor.expired(now, EXPIRE_MAX);
+        let expired = lessor.expired(now, EXPIRE_LEASES_MAX);
         if expired.is_empty() {
             return;
         }
-        if expired.len() == EXPIRE_MAX && !reader.is_compatible() {
+        if expired.len() == EXPIRE_LEASES_MAX && !reader.is_compatible() {
             // The next entry follows as soon as this one is applied.
             self.next_expiry = now;
         }
@@ -517,7 +525,7 @@ impl Driver {
         }
         let count = ids.len();
         let request = Request::LeaseExpire(LeaseExpire { ids });
-        if self.core.propose_all(self.shared.entries(request)) {
+        if self.core.propose_all(self.shared.encode_leader_entries(request)) {
             (self.expiry, _) = self.core.last();
             self.shared.counters.leases_expired.inc_by(count as u64);
         }
@@ -536,7 +544,7 @@ impl Driver {
         self.shared.inbox.set_leads(is_leader || self.core.is_sole_voter());
         if (before.term, before.leader, before.is_leader) != (term, leader, is_leader) {
             self.shared.progress.notify_all();
-            self.reads.ask_again();
+            self.reads.retry_round();
         }
         match leader {
             Some(leader) if before.leader != Some(leader) => {
@@ -569,7 +577,7 @@ impl Driver {
 }
 
 /// Whether every member of this version can apply all commands that a message proposes.
-fn is_known(message: &peer::Message) -> bool {
+fn has_known_commands(message: &peer::Message) -> bool {
     let is_known = |entry: &peer::Entry| match entry.r#type() {
         peer::EntryType::Normal => {
             entry.data.first() != Some(&CONF_CHANGE_TAG) && store::is_known_entry(&entry.data)

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The longest delay of an admitted write. It is well below the 5 s timeout of most clients.
-pub(super) const DELAY_MAX: Duration = Duration::from_secs(2);
+pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The ratio of the free disk space to the allowed unflushed bytes. A table rewrite leaves a
 /// quarter of the free space to clients, and each write uses its size in both the log and the
@@ -34,7 +34,7 @@ impl FlushLag {
     }
 
     /// Runs `flush`, and then subtracts the bytes of all requests from before it began.
-    pub(super) fn cover(&self, flush: impl FnOnce()) {
+    pub(super) fn run_flush(&self, flush: impl FnOnce()) {
         let covered = self.bytes.load(Ordering::Relaxed);
         flush();
         self.bytes.fetch_sub(covered, Ordering::Relaxed);
@@ -57,9 +57,9 @@ mod tests {
         assert!(!lag.is_excessive());
         lag.on_requested(12 << 20, 1 << 30);
         assert!(!lag.is_excessive(), "the disk has room");
-        lag.cover(|| lag.on_requested(2 << 20, 20 << 20));
+        lag.run_flush(|| lag.on_requested(2 << 20, 20 << 20));
         assert!(lag.is_excessive(), "the flush began before that request");
-        lag.cover(|| lag.on_requested(0, 0));
+        lag.run_flush(|| lag.on_requested(0, 0));
         assert!(!lag.is_excessive(), "a full disk alone delays no write");
     }
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use super::inbox::Input;
 use super::queue::Queue;
-use super::shared::Shared;
-use super::stall::Part;
-use crate::consensus::BYTES_MAX_FOR_STORE;
+use super::shared::ReplicaState;
+use super::stall::WatchedPart;
+use crate::consensus::CATCH_UP_BYTES_MAX;
 use crate::engine::Engine;
 use crate::store::SEGMENTS_FORMAT;
 use kat_proto::ids::LogIndex;
@@ -22,17 +22,17 @@ use kat_proto::ids::LogIndex;
 const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
 /// The free disk space, in bytes, below which flushes are minimal in size and follow each purge.
-pub(super) const SPARE_BYTES: u64 = 256 << 20;
+pub(super) const SPARE_DISK_BYTES: u64 = 256 << 20;
 
 /// The free disk space, in bytes, below which the log need not keep the entries of the last flush.
-const SHORT_BYTES: u64 = 16 << 20;
+const LOW_DISK_BYTES: u64 = 16 << 20;
 /// The first pause between flushes after a purge on a nearly full disk: table rewrites may need the
 /// space that the log frees. Also the polling interval while urgent rewrites are blocked.
-const CUT_PAUSE: Duration = Duration::from_secs(1);
+const LOW_DISK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Flushes the store, and reports the flushed index to the driver.
 pub(super) struct Flusher {
-    shared: Arc<Shared>,
+    shared: Arc<ReplicaState>,
     log: Arc<dyn Engine>,
     durable: LogIndex,
     /// The store's size in use, in bytes, at the last report to the driver.
@@ -43,7 +43,11 @@ pub(super) struct Flusher {
 
 impl Flusher {
     /// Creates a flusher. `durable` is the last index that the store had on disk at startup.
-    pub(super) fn new(shared: Arc<Shared>, log: Arc<dyn Engine>, durable: LogIndex) -> Flusher {
+    pub(super) fn new(
+        shared: Arc<ReplicaState>,
+        log: Arc<dyn Engine>,
+        durable: LogIndex,
+    ) -> Flusher {
         Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_EVERY }
     }
 
@@ -61,19 +65,19 @@ impl Flusher {
 
     fn report(&mut self, free: u64) {
         self.shared.inbox.push(Input::Durable(self.durable, free));
-        if free < SHORT_BYTES {
+        if free < LOW_DISK_BYTES {
             // Report twice, because the log is truncated only at the second-newest report.
             self.shared.inbox.push(Input::Durable(self.durable, free));
         }
         let in_use = self.shared.reader.sizes().in_use;
-        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < SHORT_BYTES {
-            self.pause = CUT_PAUSE;
+        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < LOW_DISK_BYTES {
+            self.pause = LOW_DISK_PAUSE;
         }
     }
 
     fn free_bytes(&self) -> u64 {
         let free = self.log.free_bytes();
-        self.shared.progress.has_spare_disk.store(free >= SPARE_BYTES, Ordering::Relaxed);
+        self.shared.progress.has_spare_disk.store(free >= SPARE_DISK_BYTES, Ordering::Relaxed);
         free
     }
 
@@ -82,8 +86,8 @@ impl Flusher {
     pub(super) fn await_turn(&self, flushes: &Queue<()>) -> bool {
         let (reader, mut left) = (&self.shared.reader, self.pause);
         while !left.is_zero() && reader.awaits_space() {
-            let is_due = flushes.is_ready_within(CUT_PAUSE) || !reader.is_frozen();
-            left = if is_due { Duration::ZERO } else { left.saturating_sub(CUT_PAUSE) };
+            let is_due = flushes.is_ready_within(LOW_DISK_PAUSE) || !reader.is_frozen();
+            left = if is_due { Duration::ZERO } else { left.saturating_sub(LOW_DISK_PAUSE) };
         }
         flushes.wait(Some(left))
     }
@@ -97,14 +101,14 @@ impl Flusher {
         let upgrades = self.is_upgrade_due();
         let applied = shared.progress.applied();
         if applied > self.durable || upgrades {
-            let flushing = shared.progress.vitals.watch(Part::Flush);
+            let flushing = shared.progress.vitals.watch(WatchedPart::Flush);
             shared.reader.flush();
             drop(flushing);
             self.durable = applied;
             let free = self.free_bytes();
             // The log is not truncated while another member fetches the store for a repair.
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
-                && self.log.disk_bytes() < BYTES_MAX_FOR_STORE.min(free / 4);
+                && self.log.disk_bytes() < CATCH_UP_BYTES_MAX.min(free / 4);
             if !is_held {
                 self.report(free);
             }

@@ -3,7 +3,7 @@
 //! Every change is a command in the log, so the store stays a function of the log.
 
 use super::journal::Journal;
-use crate::consensus::{Change, Damaged, Log};
+use crate::consensus::{Change, Log, RaftLogError};
 use crate::store::{self, Caller, Membership, Request, Store};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, ProposalId, Term};
@@ -14,7 +14,7 @@ pub(super) fn replay(
     log: &Log,
     (store, journal): (&mut Store, &Journal),
     mut position: (LogIndex, Term),
-) -> Result<(LogIndex, Term), Damaged> {
+) -> Result<(LogIndex, Term), RaftLogError> {
     log.replay(position.0, &mut |entry| {
         journal.apply(store, &entry, &mut Vec::new());
         position = (entry.index, entry.term);
@@ -31,7 +31,7 @@ pub(super) fn force_new_cluster(
     log: &mut Log,
     (store, journal): (&mut Store, &Journal),
     position: (LogIndex, Term),
-) -> Result<(LogIndex, Term), Damaged> {
+) -> Result<(LogIndex, Term), RaftLogError> {
     let reader = store.reader();
     if reader.members().is_empty() {
         // A new member without a snapshot has no data to continue with.

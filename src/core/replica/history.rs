@@ -41,7 +41,8 @@ impl OwnHistory {
     /// Adds the checksum of the cluster's first command, if the log has that command. This blocks.
     pub(super) fn complete(&self, applied: LogIndex) {
         if let Some(own) = self.get().filter(|own| own.run == 0)
-            && let Some(run) = self.log.upgrade().and_then(|log| History::find_run(&*log, applied))
+            && let Some(run) =
+                self.log.upgrade().and_then(|log| History::first_command_checksum(&*log, applied))
         {
             self.adopt(History { run, ..own });
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Clock, Engines, GENESIS, Identity, LOG_FAMILIES, Options, Peers, Retention, Running,
+    Clock, Engines, GENESIS, Identity, LOG_FAMILIES, Options, Peers, Retention, RunningMember,
     SystemClock, Timings, found, start,
 };
 use crate::engine::{self, Memory, MemoryGenerations};
@@ -34,7 +34,7 @@ fn make(member: MemberId, members: Vec<pb::Member>, (index, term): (LogIndex, Te
 }
 
 /// Starts a member that keeps only a short log, so that a lagging peer gets a snapshot.
-pub fn start_in_memory(engines: Engines, peers: Arc<dyn Peers>) -> Running {
+pub fn start_in_memory(engines: Engines, peers: Arc<dyn Peers>) -> RunningMember {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let options = Options {
         timings: Timings {

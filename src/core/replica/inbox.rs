@@ -24,9 +24,9 @@ use tokio::sync::{Notify, oneshot};
 
 use super::change_check::ChangeCheck;
 use super::failure::Unavailable;
-use super::received::Received;
+use super::received::ReceivedSnapshot;
 use crate::budget;
-use crate::consensus::{Change, Fetched, LogWrite, Persisted};
+use crate::consensus::{Change, FetchedEntries, LogWrite, PersistedWrites};
 use crate::store::{self, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{self, MessageType};
@@ -36,7 +36,7 @@ use kat_proto::kat::peer::{self, MessageType};
 pub(super) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of reads that wait for a turn. A further read is dropped, and its caller sees
 /// a timeout.
-const READS_MAX: usize = 1 << 17;
+const QUEUED_READS_MAX: usize = 1 << 17;
 
 /// The maximum bytes of peer messages that wait for a turn; above it, the peer connections wait.
 /// Forwarded proposals have a separate budget of this size, because they wait for the disk and
@@ -44,7 +44,7 @@ const READS_MAX: usize = 1 << 17;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// How long a leader batches proposals after it has written an entry that is not committed yet.
-const GATHER_MAX: Duration = Duration::from_millis(3);
+const BATCHING_DELAY_MAX: Duration = Duration::from_millis(3);
 
 /// An event or a request that the driver handles in a turn.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub enum Input {
     /// A raft message from another member.
     Message(peer::Message),
     /// The writer has completed a batch of log writes.
-    Persisted(Persisted),
+    Persisted(PersistedWrites),
     /// The store has flushed all entries up to this index. The second field is the free space of
     /// the log's disk, in bytes.
     Durable(LogIndex, u64),
@@ -69,7 +69,7 @@ pub enum Input {
     /// The store has applied (true) or rejected (false) the membership change at this index.
     Changed(LogIndex, bool),
     /// A request for the match index of each member.
-    Matched(oneshot::Sender<Matched>),
+    Matched(oneshot::Sender<MatchIndexes>),
     /// A request for the index and term of the last log entry.
     Last(oneshot::Sender<(LogIndex, Term)>),
     /// A request to transfer leadership to the given member.
@@ -83,15 +83,15 @@ pub enum Input {
     /// A snapshot for the given member has arrived there (true), or has failed (false).
     SnapshotSent(MemberId, bool),
     /// A snapshot has arrived from the leader. The answer returns it if raft does not need it.
-    Snapshot(Box<Received>, oneshot::Sender<Result<(), Box<Received>>>),
+    Snapshot(Box<ReceivedSnapshot>, oneshot::Sender<Result<(), Box<ReceivedSnapshot>>>),
     /// Old entries were read from the log on disk, for a lagging follower.
-    Fetched(Fetched),
+    Fetched(FetchedEntries),
     /// A request to stop the member.
     Stop,
 }
 
 /// The match index of each member; `None` unless this member is the leader.
-pub(super) type Matched = Option<Vec<(MemberId, LogIndex)>>;
+pub(super) type MatchIndexes = Option<Vec<(MemberId, LogIndex)>>;
 
 /// An encoded command that waits to be proposed to raft.
 #[derive(Debug)]
@@ -127,7 +127,7 @@ pub struct Inbox {
 struct Queue {
     /// Whether this member is the leader, so that the writer's turns take the proposals.
     leads: AtomicBool,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<InboxState>,
     driver: Condvar,
     writer: Condvar,
     /// Wakes the thread of the peer connections.
@@ -139,7 +139,7 @@ struct Queue {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct InboxState {
     inputs: Vec<Input>,
     message_bytes: usize,
     /// Proposals that other members have forwarded.
@@ -170,12 +170,12 @@ impl Drop for DelayedWake {
         let mut waiting = self.0.lock();
         waiting.delaying.retain(|thread| *thread != self.1);
         if waiting.has_proposals() {
-            self.0.tell_of_proposal(waiting);
+            self.0.wake_for_proposal(waiting);
         }
     }
 }
 
-impl Waiting {
+impl InboxState {
     fn take(&mut self, with_proposals: bool) -> Vec<Input> {
         let mut inputs = std::mem::take(&mut self.inputs);
         self.message_bytes = 0;
@@ -231,19 +231,19 @@ impl Inbox {
     }
 
     /// Takes the inputs for the writer's turn after a sync: all but proposals being batched.
-    pub(super) fn take_behind_write(&self) -> Vec<Input> {
+    pub(super) fn take_after_write(&self) -> Vec<Input> {
         self.take_if(|_| true)
     }
 
     /// Takes the inputs for a turn on another thread than the writer's: all except proposals that
     /// the writer will take.
-    pub(super) fn take_beside_writer(&self) -> Vec<Input> {
+    pub(super) fn take_outside_writer(&self) -> Vec<Input> {
         self.take_if(|waiting| !waiting.is_writing)
     }
 
     /// Takes all waiting inputs. A leader's proposals are included only if `may_take` allows it and
     /// they are not being batched.
-    fn take_if(&self, may_take: impl FnOnce(&Waiting) -> bool) -> Vec<Input> {
+    fn take_if(&self, may_take: impl FnOnce(&InboxState) -> bool) -> Vec<Input> {
         let mut waiting = self.lock();
         let with_proposals = !self.leads() || (may_take(&waiting) && !waiting.gathers);
         let inputs = waiting.take(with_proposals);
@@ -270,7 +270,7 @@ impl Inbox {
     }
 
     /// Wakes the thread that handles peer messages and the inputs that cause them.
-    fn tell_of_message(&self) {
+    fn wake_for_message(&self) {
         if self.queue.has_peers.load(Ordering::Relaxed) {
             self.queue.peers.notify_one();
         } else {
@@ -298,7 +298,7 @@ impl Inbox {
         waiting.proposal_bytes += proposal.command.len();
         waiting.proposals.push(proposal);
         if !waiting.delaying.contains(&thread::current().id()) {
-            self.tell_of_proposal(waiting);
+            self.wake_for_proposal(waiting);
         }
         Ok(())
     }
@@ -315,11 +315,11 @@ impl Inbox {
 
     /// Wakes the thread that takes proposals, unless they are being batched. Notifying a condition
     /// variable without waiters costs almost nothing.
-    fn tell_of_proposal(&self, waiting: MutexGuard<'_, Waiting>) {
+    fn wake_for_proposal(&self, waiting: MutexGuard<'_, InboxState>) {
         let gathers = waiting.gathers;
         drop(waiting);
         if !self.leads() {
-            self.tell_of_message();
+            self.wake_for_message();
         } else if !gathers {
             self.queue.writer.notify_one();
         }
@@ -328,12 +328,12 @@ impl Inbox {
     /// Queues a read for the driver. Drops the read if the inbox is closed or full.
     pub(super) fn read(&self, answer: oneshot::Sender<LogIndex>) {
         let mut waiting = self.lock();
-        if !waiting.is_closed && waiting.reads.len() < READS_MAX {
+        if !waiting.is_closed && waiting.reads.len() < QUEUED_READS_MAX {
             waiting.reads.push(answer);
             let reads_wait = waiting.reads_wait;
             drop(waiting);
             if !reads_wait {
-                self.tell_of_message();
+                self.wake_for_message();
             }
         }
     }
@@ -346,7 +346,7 @@ impl Inbox {
         waiting.reads_wait = reads_wait;
         drop(waiting);
         if wakes {
-            self.tell_of_message();
+            self.wake_for_message();
         }
     }
 
@@ -361,18 +361,18 @@ impl Inbox {
         if is_proposal {
             waiting.forwarded_bytes += bytes;
             waiting.forwarded.push(Input::Message(message));
-            self.tell_of_proposal(waiting);
+            self.wake_for_proposal(waiting);
         } else {
             waiting.message_bytes += bytes;
             waiting.inputs.push(Input::Message(message));
             drop(waiting);
-            self.tell_of_message();
+            self.wake_for_message();
         }
         None
     }
 
     /// Returns a future that completes when a turn has taken the waiting messages.
-    pub(super) fn space(&self) -> Notified<'_> {
+    pub(super) fn await_space(&self) -> Notified<'_> {
         self.queue.space.notified()
     }
 
@@ -414,7 +414,7 @@ impl Inbox {
                 return None;
             }
             if waiting.gathers {
-                let waited = self.queue.writer.wait_for(&mut waiting, GATHER_MAX);
+                let waited = self.queue.writer.wait_for(&mut waiting, BATCHING_DELAY_MAX);
                 waiting.gathers &= !waited.timed_out();
             } else {
                 self.queue.writer.wait(&mut waiting);
@@ -456,7 +456,7 @@ impl Inbox {
         waiting.inputs.is_empty() && !waiting.has_proposals() && waiting.writes.is_empty()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, InboxState> {
         self.queue.waiting.lock()
     }
 }

@@ -19,25 +19,27 @@ use tokio::sync::Notify;
 use super::clock::Clock;
 use super::fair::Flow;
 use crate::budget;
-use crate::consensus::Committed;
-use crate::store::{Applied, Changes, Cost, Hold, KeyRange, LeaseChange, Reader, Reply, Store};
+use crate::consensus::CommittedEntry;
+use crate::store::{
+    AppliedEntry, Changes, Cost, HistoryHold, KeyRange, LeaseChange, Reader, Reply, Store,
+};
 use kat_proto::ids;
 use kat_proto::kat::archive::Revision;
 use kat_proto::kat::log::Stamp;
 use kat_proto::mvccpb::KeyValue;
 
 /// The maximum bytes of keys and values in the journal. At a quarter, the archive uploads early.
-const BYTES_MAX: usize = 32 << 20;
+const JOURNAL_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of revisions whose timestamps are kept, and of lease grants.
 const REVISIONS_MAX: usize = 128 << 10;
 /// How many uploaded revisions keep their timestamps, for queries that do not read the archive.
-const TIMES_KEPT: usize = 16 << 10;
-/// The maximum number of frozen engine views; `HOLD_FOR` is how long each may keep its disk space.
-/// Beyond either limit, the archive gets a gap.
+const UPLOADED_TIMESTAMPS_MAX: usize = 16 << 10;
+/// The maximum number of frozen engine views; `HOLD_TIME_MAX` is how long each may keep its disk
+/// space. Beyond either limit, the archive gets a gap.
 const HOLDS_MAX: usize = 64;
-const HOLD_FOR: Duration = Duration::from_secs(300);
+const HOLD_TIME_MAX: Duration = Duration::from_secs(300);
 /// The memory, in bytes, of a changed key in addition to its key and value.
-const KEY_OVERHEAD: usize = 160;
+const KEY_OVERHEAD_BYTES: usize = 160;
 
 /// The recent revisions of a member, with their times and authors, kept until the archive has them.
 #[derive(Default)]
@@ -63,7 +65,7 @@ struct Inner {
     compacted: i64,
     /// Frozen views of the compacted revisions that the archive needs, ascending. Each has the time
     /// at which `want_from` first saw it.
-    holds: Vec<(Arc<Hold>, Option<Duration>)>,
+    holds: Vec<(Arc<HistoryHold>, Option<Duration>)>,
 }
 
 impl Journal {
@@ -100,9 +102,9 @@ impl Journal {
     pub(super) fn apply(
         &self,
         store: &mut Store,
-        entry: &Committed,
+        entry: &CommittedEntry,
         costs: &mut Vec<Cost>,
-    ) -> Applied {
+    ) -> AppliedEntry {
         let mut authors = Vec::new();
         let applied =
             store.apply_stamped(entry.index, entry.term, &entry.data, &mut authors, costs);
@@ -115,12 +117,13 @@ impl Journal {
         applied
     }
 
-    fn record(&self, index: u64, applied: &Applied, authors: Vec<Revision>) {
+    fn record(&self, index: u64, applied: &AppliedEntry, authors: Vec<Revision>) {
         let mut inner = self.inner.lock();
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
         }
-        let (mut authors, bytes_max) = (authors.into_iter().peekable(), budget::scaled(BYTES_MAX));
+        let (mut authors, bytes_max) =
+            (authors.into_iter().peekable(), budget::scaled(JOURNAL_BYTES_MAX));
         let mut is_full = false;
         for changes in &applied.changes {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
@@ -146,7 +149,7 @@ impl Journal {
         let before = std::mem::replace(&mut inner.compacted, compacted);
         let Some(first) = inner.wanted.map(|wanted| wanted.max(before + 1)) else { return };
         if first < inner.oldest(compacted + 1) && inner.holds.len() < HOLDS_MAX {
-            inner.holds.extend(reader.hold(first).map(|hold| (Arc::new(hold), None)));
+            inner.holds.extend(reader.hold_history(first).map(|hold| (Arc::new(hold), None)));
             self.due.notify_one();
         }
     }
@@ -161,7 +164,7 @@ impl Journal {
         inner.wanted = next;
         inner.holds.retain_mut(|(hold, since)| {
             next.is_some_and(|next| next <= *hold.revisions.end())
-                && now < *since.get_or_insert(now) + HOLD_FOR
+                && now < *since.get_or_insert(now) + HOLD_TIME_MAX
         });
     }
 
@@ -178,7 +181,7 @@ impl Journal {
         while inner.revisions.get(inner.stripped).is_some_and(|it| it.revision <= revision) {
             freed.push(inner.strip());
         }
-        let count = inner.stripped.saturating_sub(budget::scaled(TIMES_KEPT));
+        let count = inner.stripped.saturating_sub(budget::scaled(UPLOADED_TIMESTAMPS_MAX));
         inner.revisions.drain(..count);
         inner.stripped -= count;
         inner.grants.drain(..inner.grants.partition_point(|(at, ..)| *at <= index));
@@ -243,7 +246,7 @@ impl Inner {
     /// Adds a revision, and returns whether its keys fit into `bytes_max`. If not, only its time
     /// and author are kept.
     fn push(&mut self, changes: &Changes, author: Option<Revision>, bytes_max: usize) -> bool {
-        let bytes: usize = changes.events.iter().map(|event| weight_of(&event.kv)).sum();
+        let bytes: usize = changes.events.iter().map(|event| key_value_bytes(&event.kv)).sum();
         let fits = self.bytes + bytes <= bytes_max && !changes.events.is_empty();
         let revision = match fits {
             true => revision(changes, author),
@@ -252,12 +255,12 @@ impl Inner {
         if self.revisions.back().is_some_and(|last| last.revision + 1 != revision.revision) {
             *self = Inner::default();
         }
-        self.bytes += weight(&revision);
+        self.bytes += revision_bytes(&revision);
         self.revisions.push_back(revision);
         fits
     }
 
-    fn hold_of(&self, revision: i64) -> Option<&Arc<Hold>> {
+    fn hold_of(&self, revision: i64) -> Option<&Arc<HistoryHold>> {
         self.holds.iter().map(|(hold, _)| hold).find(|hold| hold.revisions.contains(&revision))
     }
 
@@ -279,7 +282,7 @@ impl Inner {
     /// Removes and returns the keys of the oldest revision that has not been stripped yet.
     fn strip(&mut self) -> Vec<KeyValue> {
         let oldest = &mut self.revisions[self.stripped];
-        self.bytes -= weight(oldest);
+        self.bytes -= revision_bytes(oldest);
         self.stripped += 1;
         std::mem::take(&mut oldest.keys)
     }
@@ -316,7 +319,7 @@ impl Inner {
             let keys = revision.keys.iter().filter(|kv| range.holds(&kv.key));
             let keys: Vec<_> = keys.cloned().collect();
             found.extend((!keys.is_empty()).then(|| Revision { keys, ..author_of(revision) }));
-            (next, bytes) = (revision.revision + 1, bytes + weight(revision));
+            (next, bytes) = (revision.revision + 1, bytes + revision_bytes(revision));
             if bytes >= bytes_max {
                 break;
             }
@@ -338,12 +341,12 @@ fn author_of(revision: &Revision) -> Revision {
     Revision { user, address, keys: Vec::new(), ..*revision }
 }
 
-fn weight(revision: &Revision) -> usize {
-    revision.keys.iter().map(weight_of).sum()
+fn revision_bytes(revision: &Revision) -> usize {
+    revision.keys.iter().map(key_value_bytes).sum()
 }
 
-fn weight_of(kv: &KeyValue) -> usize {
-    KEY_OVERHEAD + kv.key.len() + kv.value.len()
+fn key_value_bytes(kv: &KeyValue) -> usize {
+    KEY_OVERHEAD_BYTES + kv.key.len() + kv.value.len()
 }
 
 #[cfg(test)]
@@ -359,7 +362,7 @@ mod tests {
             let events = vec![Event { deleted: false, kv, previous: Previous::None }];
             let author = Revision { millis: revision, ..Revision::default() };
             let changes = Changes { revision: ids::Revision(revision), events };
-            inner.push(&changes, Some(author), 3 * (KEY_OVERHEAD + 1));
+            inner.push(&changes, Some(author), 3 * (KEY_OVERHEAD_BYTES + 1));
         }
         inner
     }
@@ -373,7 +376,7 @@ mod tests {
         assert_eq!((found.len(), next), (2, 4));
         assert_eq!([3, 4].map(|last| inner.first_before(last)), [1, 5]);
         inner.shrink(3);
-        assert!(inner.get(2).is_none() && inner.bytes == KEY_OVERHEAD + 1);
+        assert!(inner.get(2).is_none() && inner.bytes == KEY_OVERHEAD_BYTES + 1);
     }
 
     #[test]

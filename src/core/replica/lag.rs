@@ -1,4 +1,4 @@
-//! [`Lag`]: detects that a leader's log disk is slower than those of its followers.
+//! [`SlowDiskDetector`]: detects that a leader's log disk is slower than those of its followers.
 //!
 //! A majority without the leader can commit entries that the leader's own disk has not written yet.
 //! But the leader proposes the next entries only when its disk is done, or at its next tick, so
@@ -6,16 +6,16 @@
 
 /// A leader's disk is slow if it lagged at more than this many of the last 32 ticks. A single pause
 /// of one second is not enough.
-const LATE_MAX: u32 = 10;
+const LATE_TICKS_MAX: u32 = 10;
 
 /// The cooldown, in ticks, after a leadership transfer for a slow disk: five minutes. If all disks
 /// are slow at times, leadership must not keep moving, because each new leader renews all leases. A
 /// disk that hangs has no such cooldown (`watchdog.rs`).
-const REST: u32 = 3000;
+const TRANSFER_COOLDOWN_TICKS: u32 = 3000;
 
 /// Detects a slow log disk: each tick compares the leader's written index with the commit index.
 #[derive(Debug, Default)]
-pub(super) struct Lag {
+pub(super) struct SlowDiskDetector {
     /// One bit per tick, set if the leader had not written what was committed one tick earlier.
     late: u32,
     committed: u64,
@@ -25,7 +25,7 @@ pub(super) struct Lag {
     rest: u32,
 }
 
-impl Lag {
+impl SlowDiskDetector {
     /// Records a tick, and returns whether leadership should be transferred. `written` is the last
     /// index on this member's disk. `committed` is the commit index; `None` unless this member
     /// leads other voters.
@@ -33,14 +33,14 @@ impl Lag {
         self.rest = self.rest.saturating_sub(1);
         let Some(committed) = committed else {
             if std::mem::take(&mut self.has_asked) {
-                self.rest = REST;
+                self.rest = TRANSFER_COOLDOWN_TICKS;
             }
             self.late = 0;
             return false;
         };
         self.late = self.late << 1 | u32::from(written < self.committed);
         self.committed = committed;
-        let is_slow = self.late.count_ones() > LATE_MAX && self.rest == 0;
+        let is_slow = self.late.count_ones() > LATE_TICKS_MAX && self.rest == 0;
         if is_slow {
             // If the transfer fails, it is requested again later.
             (self.late, self.has_asked) = (0, true);
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
 
     /// Returns the number of late ticks until a transfer is requested.
-    fn patience(lag: &mut Lag) -> Option<usize> {
+    fn patience(lag: &mut SlowDiskDetector) -> Option<usize> {
         (0..40).position(|_| lag.on_tick(0, Some(9)))
     }
 
     #[test]
     fn only_a_disk_that_stays_behind_is_slow() {
-        let mut lag = Lag::default();
+        let mut lag = SlowDiskDetector::default();
         assert!((0..100).all(|index| !lag.on_tick(index, Some(index + 1))), "one tick behind");
         assert!((100..110).all(|index| !lag.on_tick(99, Some(index))), "a pause");
         assert!((110..200).all(|index| !lag.on_tick(index, Some(index))), "none");
@@ -70,11 +70,11 @@ mod tests {
 
     #[test]
     fn leadership_does_not_go_round() {
-        let mut lag = Lag::default();
+        let mut lag = SlowDiskDetector::default();
         assert_eq!(patience(&mut lag), Some(11));
         assert!(!lag.on_tick(0, None), "another one leads");
         assert_eq!(patience(&mut lag), None);
-        assert!((0..REST).all(|_| !lag.on_tick(0, None)));
+        assert!((0..TRANSFER_COOLDOWN_TICKS).all(|_| !lag.on_tick(0, None)));
         assert_eq!(patience(&mut lag), Some(10));
     }
 }

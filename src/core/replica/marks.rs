@@ -1,4 +1,5 @@
-//! [`Scrubs`]: the state that the applier shares with scrubs: the newest mark, and their findings.
+//! [`ScrubState`]: the state that the applier shares with scrubs: the newest mark, and their
+//! findings.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::Engine;
-use crate::store::{Mark, Reader};
+use crate::store::{Reader, ScrubMark};
 
 /// The advice for a cluster whose leader lacks committed entries.
 pub const FORK_ADVICE: &str = "\
@@ -30,13 +31,13 @@ pub enum Doubt {
 
 /// A member's scrub state: the newest mark, and any known damage, doubt or fork. A mark is a view
 /// of the store at the log entry where all members hash their stores.
-pub(super) struct Scrubs {
+pub(super) struct ScrubState {
     /// Weak, so that a handle of a stopped member does not keep the log locked.
     pub(super) log: Weak<dyn Engine>,
     /// Whether a task consumes the marks. A mark that was never consumed would block all purges.
     pub(super) has_taker: AtomicBool,
     /// The newest mark, until the scrub task takes it.
-    pub(super) mark: Mutex<Option<Mark>>,
+    pub(super) mark: Mutex<Option<ScrubMark>>,
     pub(super) marked: Notify,
     pub(super) last_mark: AtomicU64,
     /// The generation of the store that was found damaged, and a description of the damage.
@@ -49,9 +50,9 @@ pub(super) struct Scrubs {
     pub(super) is_forked: AtomicBool,
 }
 
-impl Scrubs {
-    pub(super) fn new(log: &Arc<dyn Engine>) -> Scrubs {
-        Scrubs {
+impl ScrubState {
+    pub(super) fn new(log: &Arc<dyn Engine>) -> ScrubState {
+        ScrubState {
             log: Arc::downgrade(log),
             has_taker: AtomicBool::new(false),
             mark: Mutex::default(),

@@ -101,29 +101,39 @@ pub use self::fair::{Flow, Lane, Meter, Ticket};
 pub use self::in_memory::{found_in_memory, join_in_memory, start_in_memory};
 pub use self::inbox::{Inbox, Input, Proposal};
 pub use self::journal::Journal;
-pub use self::leases::lessor::{Lessor, Remaining};
+pub use self::leases::lessor::{Lessor, RemainingTtl};
 pub use self::marks::{Doubt, FORK_ADVICE};
 pub use self::open::{
-    Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
+    BootstrapError, Engines, GENESIS, MemberParts, UnusableMember, found, found_from, open,
+    rename_cluster,
 };
 pub use self::open::{
-    Stopped, apply_remains, begin_restored, check_engines, read_stopped, skip_gap,
+    StoppedMemberData, apply_remains, begin_restored, check_engines, read_stopped, skip_gap,
 };
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
-pub use self::received::{Received, Restored};
+pub use self::received::{ReceivedSnapshot, RestoredStore};
 pub use self::replica::Replica;
 pub use self::runtime::start_with_limits;
-pub use self::runtime::{Running, start};
-pub use self::scrub::Scrubbed;
+pub use self::runtime::{RunningMember, start};
+pub use self::scrub::ScrubResult;
 #[cfg(any(test, feature = "testing"))]
 pub use self::snapshots::import_etcd;
-pub use self::stall::Part;
+pub use self::stall::WatchedPart;
 pub use self::status::Status;
-pub use self::watchers::{Holder, Outgoing, WatchOptions, WatchStream, Watchers};
+pub use self::watchers::{OutgoingResponse, WatchOptions, WatchOwner, WatchStream, Watchers};
 pub use self::workers::LOADER;
 pub use crate::consensus::GENERATION_ROW;
 pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
 };
 pub use crate::consensus::{History, held_by_sender, set_first_boot};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    BootstrapError as FoundError, MemberParts as Parts, OutgoingResponse as Outgoing,
+    ReceivedSnapshot as Received, RemainingTtl as Remaining, RestoredStore as Restored,
+    RunningMember as Running, ScrubResult as Scrubbed, StoppedMemberData as Stopped,
+    UnusableMember as Unusable, WatchOwner as Holder, WatchedPart as Part,
+};

@@ -19,24 +19,24 @@ use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::journal::Journal;
 use super::leases::lessor::Lessor;
-use super::marks::Scrubs;
+use super::marks::ScrubState;
 use super::migration::Migration;
 use super::options::Options;
 use super::progress::Progress;
 use super::proposals::admission::Admission;
-use super::proposals::pending::Pending;
+use super::proposals::pending::PendingProposals;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
 use super::replica::Replica;
-use super::shared::{OnlyMember, Shared};
+use super::shared::{OnlyMember, ReplicaState};
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
 use super::workers::on_all_cores;
-use crate::consensus::{self, Committed, Core, History, Identity, Log, Role};
+use crate::consensus::{self, CommittedEntry, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations, engine_failure};
 use crate::store::stock::Limits;
-use crate::store::{self, Genesis, ImportAs, Imported, Inspected, Reader, Store};
+use crate::store::{self, Genesis, ImportAs, ImportSummary, LoadedStore, Reader, Store};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 use kat_proto::report::{Kind, Report, newer};
 
@@ -44,7 +44,7 @@ use kat_proto::report::{Kind, Report, newer};
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
 
 /// The total bytes of large values up to which a start verifies them. Above it, only scrubs do.
-const CHECKED_BYTES_MAX: u64 = 128 << 20;
+const STARTUP_CHECK_BYTES_MAX: u64 = 128 << 20;
 
 /// The storage engines of a member: one for the raft log, and those of the store.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ pub struct Engines {
 
 /// Why a member cannot be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum UnusableMember {
     /// The log or the store is damaged.
     #[error("{0}")]
     Damaged(String),
@@ -68,34 +68,34 @@ pub enum Unusable {
 
 /// Why a member cannot be created from a snapshot file.
 #[derive(Debug)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// The store's engine cannot be created.
     Engine(Damage),
     /// The snapshot file cannot be imported.
     Snapshot(store::ImportError),
 }
 
-impl Unusable {
+impl UnusableMember {
     /// Returns the operator's report for a member in the directory `place` that cannot be opened.
     #[doc(hidden)]
     pub fn report(&self, place: &Path) -> Report {
         match self {
-            Unusable::Damaged(why) => {
+            UnusableMember::Damaged(why) => {
                 engine_failure(&Damage::Io(format!("{}: {why}", place.display())))
             }
-            Unusable::Newer(version) => newer(place.display(), version),
+            UnusableMember::Newer(version) => newer(place.display(), version),
         }
     }
 }
 
-impl From<FoundError> for Report {
-    fn from(why: FoundError) -> Report {
+impl From<BootstrapError> for Report {
+    fn from(why: BootstrapError) -> Report {
         match why {
-            FoundError::Engine(why) => engine_failure(&why),
-            FoundError::Snapshot(store::ImportError::Newer(version)) => {
+            BootstrapError::Engine(why) => engine_failure(&why),
+            BootstrapError::Snapshot(store::ImportError::Newer(version)) => {
                 newer("the snapshot", &version)
             }
-            FoundError::Snapshot(store::ImportError::Damaged(why)) => {
+            BootstrapError::Snapshot(store::ImportError::Damaged(why)) => {
                 let fix = "use another snapshot: nothing was changed";
                 Kind::BAD_SNAPSHOT
                     .report("cannot create a store from the snapshot", fix)
@@ -106,7 +106,7 @@ impl From<FoundError> for Report {
 }
 
 /// The parts of an opened member, before any thread runs them.
-pub struct Parts {
+pub struct MemberParts {
     /// The handle through which callers use the member.
     pub replica: Replica,
     /// The queue of the driver's inputs.
@@ -145,9 +145,9 @@ pub fn found_from(
     identity: Identity,
     file: impl Read + Seek,
     import_as: &ImportAs,
-) -> Result<Imported, FoundError> {
-    let engine = engines.states.open(0).map_err(FoundError::Engine)?;
-    let imported = Store::import(&*engine, file, import_as).map_err(FoundError::Snapshot)?;
+) -> Result<ImportSummary, BootstrapError> {
+    let engine = engines.states.open(0).map_err(BootstrapError::Engine)?;
+    let imported = Store::import(&*engine, file, import_as).map_err(BootstrapError::Snapshot)?;
     // A new cluster of one member needs no history: no other restore gets its ids.
     match import_as {
         ImportAs::Member(_) => begin_restored(&*engines.log, engine, identity, &imported)?,
@@ -163,10 +163,10 @@ pub fn begin_restored(
     log: &dyn Engine,
     state: Arc<dyn Engine>,
     identity: Identity,
-    imported: &Imported,
-) -> Result<(), FoundError> {
+    imported: &ImportSummary,
+) -> Result<(), BootstrapError> {
     let store = Store::open(state, &store::Options::default());
-    let reader = store.map_err(|why| FoundError::Snapshot(why.into()))?.reader();
+    let reader = store.map_err(|why| BootstrapError::Snapshot(why.into()))?.reader();
     let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
     History { revision, checksum, run: 0 }.write(log, Some(imported.index));
     Log::create(log, identity, imported.index, imported.term);
@@ -178,7 +178,7 @@ pub fn begin_restored(
 ///
 /// # Errors
 /// A damaged log or store.
-pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusable> {
+pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), UnusableMember> {
     let Engines { log, states } = engines;
     let generation = consensus::generation(&**log).map_err(damaged)?;
     let state = states.open(generation).map_err(damaged)?;
@@ -193,7 +193,7 @@ fn open_checked(
     engines: &Engines,
     options: &store::Options,
     checked_max: u64,
-) -> Result<(Log, Store, u64), Unusable> {
+) -> Result<(Log, Store, u64), UnusableMember> {
     let ((log, store, generation), states) =
         (inspect(engines, options, checked_max)?, &engines.states);
     // Remove first: an unfinished store or table may have filled the disk, and opening needs space.
@@ -204,7 +204,7 @@ fn open_checked(
 }
 
 /// Runs all startup checks, including those of all large values, and changes no file.
-pub fn check_engines(engines: &Engines) -> Result<(), Unusable> {
+pub fn check_engines(engines: &Engines) -> Result<(), UnusableMember> {
     inspect(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
@@ -212,15 +212,15 @@ fn inspect(
     engines: &Engines,
     options: &store::Options,
     checked_max: u64,
-) -> Result<(Log, Inspected, u64), Unusable> {
+) -> Result<(Log, LoadedStore, u64), UnusableMember> {
     let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
     let generation = generation.map_err(damaged)?;
     if !states.exists(generation) {
-        return Err(Unusable::Damaged(format!("{} is missing", states.place(generation))));
+        return Err(UnusableMember::Damaged(format!("{} is missing", states.place(generation))));
     }
     let state = states.inspect(generation).map_err(damaged)?;
     if let Some(writer) = Store::newer_writer(&*state) {
-        return Err(Unusable::Newer(writer));
+        return Err(UnusableMember::Newer(writer));
     }
     let store = Store::inspect(&*state, options, on_all_cores).map_err(damaged)?;
     let checked_max = if state.has_read_damage() { u64::MAX } else { checked_max };
@@ -232,7 +232,7 @@ fn inspect(
 }
 
 /// Checks that the store has applied all entries in a gap of the log, and makes the log writable.
-pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
+pub fn skip_gap(engines: &Engines) -> Result<(), UnusableMember> {
     open_checked(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
@@ -240,7 +240,7 @@ pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
 pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store::Losses) {
     let reader = store.reader();
     let is_sole_voter = || reader.voters().len() == 1;
-    let mut apply = |Committed { index, term, data, .. }| {
+    let mut apply = |CommittedEntry { index, term, data, .. }| {
         losses.check_entry(&reader, index, &data);
         store.apply(index, term, &data);
         is_sole_voter()
@@ -273,7 +273,7 @@ fn load(
     options: &store::Options,
     limits: Limits,
     checked_max: u64,
-) -> Result<Loaded, Unusable> {
+) -> Result<LoadedMember, UnusableMember> {
     let (mut log, mut store, generation) = open_checked(engines, options, checked_max)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
@@ -286,11 +286,11 @@ fn load(
         log.commit_all();
         applied = replay(&log, (&mut store, &journal), applied).map_err(damaged)?;
     }
-    Ok(Loaded { log, store, journal, generation, durable, applied })
+    Ok(LoadedMember { log, store, journal, generation, durable, applied })
 }
 
 /// An opened log, and a store that has applied the committed entries of that log.
-struct Loaded {
+struct LoadedMember {
     log: Log,
     store: Store,
     journal: Journal,
@@ -301,12 +301,12 @@ struct Loaded {
     applied: (LogIndex, Term),
 }
 
-fn damaged(why: impl Display) -> Unusable {
-    Unusable::Damaged(why.to_string())
+fn damaged(why: impl Display) -> UnusableMember {
+    UnusableMember::Damaged(why.to_string())
 }
 
 /// The data of a stopped member, read from a copy of its engines.
-pub struct Stopped {
+pub struct StoppedMemberData {
     /// A store with every write that may have been acknowledged, and with the committed membership.
     pub reader: Reader,
     /// The ids of the member and its cluster.
@@ -317,22 +317,29 @@ pub struct Stopped {
 
 /// Reads a copy of a member's engines. The copy must not be started afterwards: its store holds
 /// entries that may not be committed.
-pub fn read_stopped(engines: &Engines, options: &store::Options) -> Result<Stopped, Unusable> {
-    let Loaded { mut log, mut store, applied, .. } =
+pub fn read_stopped(
+    engines: &Engines,
+    options: &store::Options,
+) -> Result<StoppedMemberData, UnusableMember> {
+    let LoadedMember { mut log, mut store, applied, .. } =
         load(engines, options, Limits::default(), u64::MAX)?;
     log.commit_tail();
-    let replayed = log.replay(applied.0, &mut |Committed { index, term, data, change }| {
+    let replayed = log.replay(applied.0, &mut |CommittedEntry { index, term, data, change }| {
         // The committed membership decides whether the cluster has a quorum.
         let data = if change.is_some() { Bytes::new() } else { data };
         store.apply(index, term, &data);
     });
     replayed.map_err(damaged)?;
     store.catch_up();
-    Ok(Stopped { reader: store.reader(), identity: log.identity(), term: log.current_term() })
+    Ok(StoppedMemberData {
+        reader: store.reader(),
+        identity: log.identity(),
+        term: log.current_term(),
+    })
 }
 
 /// Applies the committed entries of a stopped member, and flushes its store.
-pub(super) fn apply_committed(engines: &Engines) -> Result<(), Unusable> {
+pub(super) fn apply_committed(engines: &Engines) -> Result<(), UnusableMember> {
     load(engines, &store::Options::default(), Limits::default(), u64::MAX)?.store.reader().flush();
     Ok(())
 }
@@ -341,7 +348,11 @@ pub(super) fn apply_committed(engines: &Engines) -> Result<(), Unusable> {
 ///
 /// # Errors
 /// A damaged log or store.
-pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Result<Parts, Unusable> {
+pub fn open(
+    engines: Engines,
+    clock: Arc<dyn Clock>,
+    options: &Options,
+) -> Result<MemberParts, UnusableMember> {
     open_with_limits(engines, clock, options, Limits::default())
 }
 
@@ -351,10 +362,10 @@ pub(super) fn open_with_limits(
     clock: Arc<dyn Clock>,
     options: &Options,
     etcd_limits: Limits,
-) -> Result<Parts, Unusable> {
+) -> Result<MemberParts, UnusableMember> {
     // A forced start removes the members that could repair this one.
-    let checked_max = if options.force_new_cluster { u64::MAX } else { CHECKED_BYTES_MAX };
-    let Loaded { mut log, mut store, journal, generation, durable, applied: mut place } =
+    let checked_max = if options.force_new_cluster { u64::MAX } else { STARTUP_CHECK_BYTES_MAX };
+    let LoadedMember { mut log, mut store, journal, generation, durable, applied: mut place } =
         load(&engines, &options.store, etcd_limits, checked_max)?;
     if options.force_new_cluster {
         place = force_new_cluster(&mut log, (&mut store, &journal), place).map_err(damaged)?;
@@ -367,7 +378,7 @@ pub(super) fn open_with_limits(
     let inbox = Inbox::new(core.is_sole_voter());
     // Other members may query the status before the driver's first turn.
     let Role { term, last, .. } = core.role();
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(ReplicaState {
         identity,
         former_clusters: consensus::former_clusters(&*engines.log),
         history: OwnHistory::read(&engines.log),
@@ -384,12 +395,12 @@ pub(super) fn open_with_limits(
         committed: Queue::new(),
         admission: Admission::new(),
         write_meter: <_>::default(),
-        pending: Pending::new(),
+        pending: PendingProposals::new(),
         progress: Progress::new(place.0, place.1),
         read_groups: ReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
         journal,
-        scrubs: Scrubs::new(&engines.log),
+        scrubs: ScrubState::new(&engines.log),
         tokens: Tokens::default(),
         watchers: Watchers::new(reader.clone()),
         counters: Counters::new(),
@@ -399,7 +410,7 @@ pub(super) fn open_with_limits(
         settling: Mutex::default(),
         reader,
     });
-    Ok(Parts {
+    Ok(MemberParts {
         replica: Replica::new(shared.clone()),
         inbox,
         driver: Driver::new(core, shared.clone()),

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::failure::Unavailable;
 use super::flush_lag::FlushLag;
-use super::stall::Vitals;
+use super::stall::StallSignals;
 use kat_proto::ids::{LogIndex, Term};
 
 /// The applied index, the backlog of committed entries, and the calls that wait for an index. The
@@ -28,7 +28,7 @@ pub(super) struct Progress {
     /// Notified when the term or the status changes, or a purge or a flush ends.
     changed: Notify,
     /// The liveness reports of the member's other threads, for the watchdog.
-    pub(super) vitals: Vitals,
+    pub(super) vitals: StallSignals,
     /// A reference count that has one more owner for each `LogHold`.
     pub(super) log_holds: Arc<()>,
     /// Whether the log's disk had space to spare at the last flush.
@@ -106,7 +106,7 @@ impl Progress {
     }
 
     /// Waits until the applied index reaches `index`. Fails if the member stops first.
-    pub(super) async fn reach(&self, index: LogIndex) -> Result<(), Unavailable> {
+    pub(super) async fn await_applied(&self, index: LogIndex) -> Result<(), Unavailable> {
         if self.applied() < index
             && let Some(mut waiter) = self.wait_for(index)
             // The entry may have been applied before the applier could see the waiter.
@@ -138,12 +138,12 @@ impl Progress {
     }
 
     /// Adds `bytes` of newly committed entries to the applier's backlog.
-    pub(super) fn expect(&self, bytes: usize) {
+    pub(super) fn add_backlog(&self, bytes: usize) {
         self.backlog.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Subtracts `bytes` of applied entries from the applier's backlog.
-    pub(super) fn settle(&self, bytes: usize) {
+    pub(super) fn subtract_backlog(&self, bytes: usize) {
         self.backlog.fetch_sub(bytes, Ordering::Relaxed);
     }
 
@@ -181,10 +181,10 @@ mod tests {
     #[tokio::test]
     async fn a_wait_ends_when_its_entry_is_applied() {
         let progress = Arc::new(Progress::new(LogIndex(1), Term(1)));
-        progress.reach(LogIndex(1)).await.unwrap();
+        progress.await_applied(LogIndex(1)).await.unwrap();
         let waits = |index| {
             let progress = progress.clone();
-            tokio::spawn(async move { progress.reach(LogIndex(index)).await })
+            tokio::spawn(async move { progress.await_applied(LogIndex(index)).await })
         };
         let (near, far) = (waits(3), waits(5));
         while progress.waiting.load(Ordering::SeqCst) < 2 {
@@ -200,18 +200,18 @@ mod tests {
     #[tokio::test]
     async fn a_wait_fails_if_the_member_stops_before_its_entry_is_applied() {
         let progress = Progress::new(LogIndex(1), Term(1));
-        let mut waits = Box::pin(progress.reach(LogIndex(2)));
+        let mut waits = Box::pin(progress.await_applied(LogIndex(2)));
         assert!((&mut waits).now_or_never().is_none());
         progress.abandon();
         assert_eq!(waits.await, Err(Unavailable::Stopped));
-        assert_eq!(progress.reach(LogIndex(2)).await, Err(Unavailable::Stopped));
-        assert_eq!(progress.reach(LogIndex(1)).await, Ok(()));
+        assert_eq!(progress.await_applied(LogIndex(2)).await, Err(Unavailable::Stopped));
+        assert_eq!(progress.await_applied(LogIndex(1)).await, Ok(()));
     }
 
     #[tokio::test]
     async fn a_call_that_ends_early_leaves_nothing() {
         let progress = Progress::new(LogIndex(1), Term(1));
-        let mut waits = Box::pin(progress.reach(LogIndex(u64::MAX)));
+        let mut waits = Box::pin(progress.await_applied(LogIndex(u64::MAX)));
         assert!((&mut waits).now_or_never().is_none());
         assert_eq!(progress.waiting.load(Ordering::SeqCst), 1);
         drop(waits);

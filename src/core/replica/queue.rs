@@ -7,17 +7,17 @@ use parking_lot::{Condvar, Mutex};
 
 /// A FIFO queue for one receiver. It has no limit of its own: the receiver's module bounds it.
 pub(super) struct Queue<T> {
-    waiting: Mutex<Waiting<T>>,
+    waiting: Mutex<QueueState<T>>,
     arrived: Condvar,
 }
 
-struct Waiting<T> {
+struct QueueState<T> {
     things: Vec<T>,
     is_woken: bool,
     has_ended: bool,
 }
 
-impl<T> Waiting<T> {
+impl<T> QueueState<T> {
     fn is_quiet(&self) -> bool {
         self.things.is_empty() && !self.is_woken && !self.has_ended
     }
@@ -25,7 +25,7 @@ impl<T> Waiting<T> {
 
 impl<T> Queue<T> {
     pub(super) fn new() -> Queue<T> {
-        let waiting = Waiting { things: Vec::new(), is_woken: false, has_ended: false };
+        let waiting = QueueState { things: Vec::new(), is_woken: false, has_ended: false };
         Queue { waiting: Mutex::new(waiting), arrived: Condvar::new() }
     }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::{self, History, Identity};
 use crate::engine::{Batch, Engine, tolerate};
-use crate::replica::open::{Engines, Unusable};
+use crate::replica::open::{Engines, UnusableMember};
 use crate::replica::replica::Replica;
 use crate::store::{ImportError, Store};
 use kat_proto::ids::{LogIndex, Term};
@@ -31,7 +31,7 @@ pub enum Fault {
 
 /// The metadata of a raft log that has passed all checks.
 #[derive(Clone, Copy, Debug)]
-pub struct Intact {
+pub struct IntactLog {
     /// The ids of the cluster and the member.
     pub identity: Identity,
     /// The origin of the cluster, if the log records it.
@@ -44,7 +44,7 @@ pub struct Intact {
 
 /// A store that was fetched for a repair. It is durable and fits the log, but is not in use yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Fetched {
+pub struct FetchedStore {
     /// The generation number of the engine that holds the store.
     pub generation: u64,
     /// The index of the last entry that the store has applied.
@@ -75,7 +75,7 @@ impl Replica {
 
 /// Finds the damaged part of a member that does not open.
 pub fn diagnose(engines: &Engines) -> Fault {
-    let Ok(Ok(Intact { generation, .. })) = tolerate(|| intact(&engines.log)) else {
+    let Ok(Ok(IntactLog { generation, .. })) = tolerate(|| intact(&engines.log)) else {
         return Fault::Log;
     };
     let read_applied = || {
@@ -94,11 +94,11 @@ pub fn diagnose(engines: &Engines) -> Fault {
 ///
 /// # Errors
 /// The log is damaged.
-pub fn intact(log: &Arc<dyn Engine>) -> Result<Intact, Unusable> {
-    let cut = consensus::check_alone(log).map_err(damaged)?;
+pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
+    let cut = consensus::check_log_without_store(log).map_err(damaged)?;
     let identity = consensus::identity(&**log).expect("the check has read it");
     let generation = consensus::generation(&**log).map_err(damaged)?;
-    Ok(Intact { identity, history: History::read(&**log), cut, generation })
+    Ok(IntactLog { identity, history: History::read(&**log), cut, generation })
 }
 
 /// Imports another member's store from `stream` into the next generation. The log must be
@@ -107,7 +107,7 @@ pub fn intact(log: &Arc<dyn Engine>) -> Result<Intact, Unusable> {
 /// # Errors
 /// The stream is incomplete, damaged or too new, or its store does not fit the log. Nothing of it
 /// stays on the disk then.
-pub fn import(engines: &Engines, stream: impl Read) -> Result<Fetched, Unusable> {
+pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, UnusableMember> {
     let (log, states) = (&*engines.log, &engines.states);
     let identity = consensus::identity(log).ok_or_else(|| damaged("the log has no identity"))?;
     let generation = consensus::generation(log).map_err(damaged)? + 1;
@@ -116,7 +116,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<Fetched, Unusable>
         let engine = states.open(generation).map_err(damaged)?;
         let imported = Store::import_stream(&*engine, stream, identity.cluster);
         let imported = imported.map_err(|why| match why {
-            ImportError::Newer(writer) => Unusable::Newer(writer),
+            ImportError::Newer(writer) => UnusableMember::Newer(writer),
             ImportError::Damaged(why) => damaged(why),
         })?;
         let (members, own) = (&imported.membership, &identity.member);
@@ -125,7 +125,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<Fetched, Unusable>
         }
         let (index, term) = (imported.index, imported.term);
         consensus::rebase(log, (index, term), generation).map_err(damaged)?;
-        Ok(Fetched { generation, index, term })
+        Ok(FetchedStore { generation, index, term })
     };
     fill().inspect_err(|_why| states.remove(generation))
 }
@@ -135,8 +135,8 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<Fetched, Unusable>
 ///
 /// # Errors
 /// The log cannot be written.
-pub fn commit(engines: &Engines, fetched: &Fetched) -> Result<(), Unusable> {
-    let Fetched { generation, index, term } = *fetched;
+pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableMember> {
+    let FetchedStore { generation, index, term } = *fetched;
     let batch = consensus::rebase(&*engines.log, (index, term), generation).map_err(damaged)?;
     // A separate write: only an ordinary write also names the new store for earlier releases.
     engines.log.resume(Batch::default()).map_err(damaged)?;
@@ -144,6 +144,10 @@ pub fn commit(engines: &Engines, fetched: &Fetched) -> Result<(), Unusable> {
     Ok(())
 }
 
-fn damaged(why: impl Display) -> Unusable {
-    Unusable::Damaged(why.to_string())
+fn damaged(why: impl Display) -> UnusableMember {
+    UnusableMember::Damaged(why.to_string())
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{FetchedStore as Fetched, IntactLog as Intact};

@@ -13,8 +13,8 @@ use super::failure::{Failure, Unavailable};
 use super::fair::Meter;
 use super::inbox::Input;
 use super::journal::Journal;
-use super::leases::lessor::Remaining;
-use super::shared::Shared;
+use super::leases::lessor::RemainingTtl;
+use super::shared::ReplicaState;
 use super::status::Status;
 use super::watchers::{WatchOptions, WatchStream};
 use crate::consensus::{History, Identity};
@@ -27,20 +27,20 @@ use kat_proto::kat::peer;
 
 /// How long a lease call waits for this member's store to catch up before it reports a lease as
 /// missing. The value is etcd's, but etcd waits without a limit for a lease that is being revoked.
-const LEASE_PATIENCE: Duration = Duration::from_secs(1);
+const LEASE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to a running member; cheap to clone.
 #[derive(Clone)]
 pub struct Replica {
-    shared: Arc<Shared>,
+    shared: Arc<ReplicaState>,
 }
 
 impl Replica {
-    pub(super) fn new(shared: Arc<Shared>) -> Replica {
+    pub(super) fn new(shared: Arc<ReplicaState>) -> Replica {
         Replica { shared }
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<ReplicaState> {
         &self.shared
     }
 
@@ -129,7 +129,7 @@ impl Replica {
     /// member has crashed, now or earlier.
     #[doc(hidden)]
     pub fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        self.shared.contain(work)
+        self.shared.run_unless_crashed(work)
     }
 
     /// Whether this is the last handle, so that dropping it closes the store.
@@ -157,7 +157,7 @@ impl Replica {
     /// There is no leader, the leader does not respond in time, or the member is stopping.
     pub async fn linearize(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.holds(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied()) {
             return Ok(());
         }
         Meter::add_round_trip();
@@ -170,7 +170,7 @@ impl Replica {
     #[doc(hidden)]
     pub async fn probe_read(&self) -> bool {
         let shared = &self.shared;
-        if shared.only_member.holds(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied()) {
             return true;
         }
         let (answer, index) = oneshot::channel();
@@ -184,7 +184,7 @@ impl Replica {
     #[doc(hidden)]
     pub async fn linearize_in_group(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.holds(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied()) {
             return Ok(());
         }
         let runtime = Handle::current();
@@ -206,18 +206,21 @@ impl Replica {
     /// Asks raft for a read index, and waits until it is applied.
     async fn await_read_index(&self) -> Result<(), Unavailable> {
         let before = self.status();
-        let Ok(index) = self.read_index().await else { return Err(self.why_not(before)) };
+        let Ok(index) = self.read_index().await else {
+            return Err(self.read_failure_reason(before));
+        };
         self.applied_within(index, self.shared.timings.request_timeout).await
     }
 
     /// Waits for at most `limit` until the entry at `index` is applied.
     async fn applied_within(&self, index: LogIndex, limit: Duration) -> Result<(), Unavailable> {
-        let reached = self.shared.clock.timeout(limit, self.shared.progress.reach(index)).await;
+        let reached =
+            self.shared.clock.timeout(limit, self.shared.progress.await_applied(index)).await;
         reached.unwrap_or(Err(Unavailable::TimedOut))
     }
 
     /// Returns the reason why a read got no read index. `before` is the status when the read began.
-    fn why_not(&self, before: Status) -> Unavailable {
+    fn read_failure_reason(&self, before: Status) -> Unavailable {
         let now = self.status();
         if self.shared.inbox.is_closed() {
             Unavailable::Stopped
@@ -230,7 +233,7 @@ impl Replica {
 
     /// Waits until the applied index has reached `index`, or the member has stopped.
     pub async fn applied(&self, index: LogIndex) {
-        self.shared.progress.reach(index).await.ok();
+        self.shared.progress.await_applied(index).await.ok();
     }
 
     /// Waits until the member knows a leader, and has applied the first entry of its term.
@@ -288,7 +291,7 @@ impl Replica {
     /// # Errors
     /// This member is not the leader, or its store does not catch up in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Failure> {
-        let term = self.keep_clock().await?;
+        let term = self.await_lease_leadership().await?;
         let ttl = self.renew(id).await?;
         if ttl == 0 {
             self.lease_ended(id).await;
@@ -306,7 +309,7 @@ impl Replica {
     /// # Errors
     /// As for [`Replica::keep_alive`].
     pub async fn keep_alive_for_other(&self, id: LeaseId) -> Result<i64, Failure> {
-        let term = self.keep_clock().await?;
+        let term = self.await_lease_leadership().await?;
         let ttl = self.renew(id).await?;
         self.confirm_leadership(term).await?;
         Ok(ttl)
@@ -319,7 +322,7 @@ impl Replica {
     #[doc(hidden)]
     pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
         let (shared, reader) = (&self.shared, self.reader());
-        self.keep_clock().await?;
+        self.await_lease_leadership().await?;
         if !reader.is_auth_on() {
             return Ok(true);
         }
@@ -349,7 +352,7 @@ impl Replica {
     /// slow, and renewals of the client's other leases may be queued after this hopeless one.
     pub async fn lease_ended(&self, id: LeaseId) {
         if let Some(end) = self.shared.lessor.end_of(id) {
-            self.shared.clock.timeout(LEASE_PATIENCE, end.cancelled()).await;
+            self.shared.clock.timeout(LEASE_CATCH_UP_TIMEOUT, end.cancelled()).await;
         }
     }
 
@@ -357,8 +360,8 @@ impl Replica {
     ///
     /// # Errors
     /// This member is not the leader, or its store does not catch up in time.
-    pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<Remaining>, Failure> {
-        let term = self.keep_clock().await?;
+    pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<RemainingTtl>, Failure> {
+        let term = self.await_lease_leadership().await?;
         self.catch_up().await?;
         let remaining = self.shared.lessor.remaining(id, self.shared.now());
         self.confirm_leadership(term).await?;
@@ -367,11 +370,12 @@ impl Replica {
 
     /// Waits until this leader times the leases, which starts when it has applied the first entry
     /// of its term. Returns that term, or fails if this member is not the leader.
-    async fn keep_clock(&self) -> Result<Term, Unavailable> {
+    async fn await_lease_leadership(&self) -> Result<Term, Unavailable> {
         let shared = &self.shared;
         let decided = || shared.lessor.leads() || !shared.status.lock().is_leader;
         if !shared.lessor.leads() {
-            let waited = shared.clock.timeout(LEASE_PATIENCE, shared.progress.until(decided)).await;
+            let waited =
+                shared.clock.timeout(LEASE_CATCH_UP_TIMEOUT, shared.progress.until(decided)).await;
             waited.ok_or(Unavailable::TimedOut)?;
         }
         let term = shared.status.lock().term;
@@ -382,7 +386,7 @@ impl Replica {
     /// `term`. A paused leader may not know of its successor, which times leases by its own clock.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.holds(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied()) {
             return Ok(());
         }
         Meter::add_round_trip();
@@ -398,9 +402,9 @@ impl Replica {
         shared.progress.until(is_other).await;
     }
 
-    /// Waits until the current commit index is applied, for at most `LEASE_PATIENCE`.
+    /// Waits until the current commit index is applied, for at most `LEASE_CATCH_UP_TIMEOUT`.
     async fn catch_up(&self) -> Result<(), Unavailable> {
-        self.applied_within(self.status().commit, LEASE_PATIENCE).await
+        self.applied_within(self.status().commit, LEASE_CATCH_UP_TIMEOUT).await
     }
 
     /// Returns the number of leases.
@@ -423,7 +427,7 @@ impl Replica {
         if shared.progress.applied() < index {
             self.applied_within(index, shared.timings.request_timeout).await.ok()?;
         }
-        let (user, password) = shared.tokens.login(token, shared.now(), ttl)?;
+        let (user, password) = shared.tokens.authenticate(token, shared.now(), ttl)?;
         // The applier changes a password first and drops the tokens of its user a little later.
         // A watch stream that began in between would outlive both.
         let (current, auth_revision) = shared.reader.password_of(&user).ok()?;
@@ -499,7 +503,7 @@ impl Replica {
         let mut message = Some(message);
         while let Some(given) = message.take() {
             // Created before the attempt, so that no notification in between is missed.
-            let space = inbox.space();
+            let space = inbox.await_space();
             message = inbox.receive(given, bytes);
             if message.is_some() {
                 space.await;

@@ -27,20 +27,20 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::applier::{Applier, weight};
+use super::applier::{Applier, backlog_bytes};
 use super::clock::Clock;
 use super::driver::{Driver, Outbox};
 use super::fair::Meter;
 use super::flusher::Flusher;
 use super::inbox::{Inbox, Input};
-use super::open::{Engines, Parts, Unusable, open_with_limits};
+use super::open::{Engines, MemberParts, UnusableMember, open_with_limits};
 use super::options::Options;
 use super::peers::Peers;
 use super::queue::Queue;
-use super::received::Restored;
+use super::received::RestoredStore;
 use super::replica::Replica;
-use super::shared::Shared;
-use super::stall::Part;
+use super::shared::ReplicaState;
+use super::stall::WatchedPart;
 use super::writer::Writer;
 use crate::consensus::Fetch;
 use crate::engine::Cause;
@@ -54,8 +54,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running member, with the threads that it owns.
-pub struct Running {
-    shared: Arc<Shared>,
+pub struct RunningMember {
+    shared: Arc<ReplicaState>,
     driver: JoinHandle<Option<()>>,
     writer: JoinHandle<Option<()>>,
     applier: JoinHandle<Option<()>>,
@@ -65,7 +65,7 @@ pub struct Running {
     fetches: Arc<Queue<Fetch>>,
 }
 
-impl Running {
+impl RunningMember {
     /// Returns a handle to the member.
     pub fn replica(&self) -> Replica {
         Replica::new(self.shared.clone())
@@ -76,7 +76,9 @@ impl Running {
     /// the engines open until it returns.
     pub fn stop(self) {
         // A stall of a connection thread does not delay the stop.
-        let delays = |part| !matches!(part, Part::Peers | Part::Listeners | Part::Clients);
+        let delays = |part| {
+            !matches!(part, WatchedPart::Peers | WatchedPart::Listeners | WatchedPart::Clients)
+        };
         let stall = self.replica().stall().filter(|stall| delays(stall.part));
         let shared = self.shared.clone();
         let (stopping, stopped) = mpsc::channel::<()>();
@@ -87,7 +89,7 @@ impl Running {
         let stopper = thread::Builder::new().name("kat-stopper".to_owned()).spawn(stop);
         stopper.unwrap_or_else(|why| panic!("cannot start thread kat-stopper: {why}"));
         let limit = if stall.is_some() { STUCK_STOP_TIMEOUT } else { STOP_TIMEOUT };
-        let progress = || (shared.progress.applied(), shared.reader.steps());
+        let progress = || (shared.progress.applied(), shared.reader.apply_progress());
         let mut before = None;
         while before.replace(progress()) != before {
             if stopped.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
@@ -101,7 +103,8 @@ impl Running {
     }
 
     fn stop_threads(self) {
-        let Running { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } = self;
+        let RunningMember { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } =
+            self;
         shared.inbox.push(Input::Stop);
         join(driver);
         join(writer);
@@ -113,7 +116,7 @@ impl Running {
         shared.release_callers();
         flushes.end();
         if let Some(mut flusher) = join(flusher) {
-            shared.contain(|| flusher.turn());
+            shared.run_unless_crashed(|| flusher.turn());
         }
     }
 }
@@ -127,7 +130,7 @@ pub fn start(
     clock: Arc<dyn Clock>,
     peers: Arc<dyn Peers>,
     options: &Options,
-) -> Result<Running, Unusable> {
+) -> Result<RunningMember, UnusableMember> {
     start_with_limits(engines, clock, peers, options, Limits::default())
 }
 
@@ -138,8 +141,8 @@ pub fn start_with_limits(
     peers: Arc<dyn Peers>,
     options: &Options,
     limits: Limits,
-) -> Result<Running, Unusable> {
-    let Parts { replica, driver, applier, durable, .. } =
+) -> Result<RunningMember, UnusableMember> {
+    let MemberParts { replica, driver, applier, durable, .. } =
         open_with_limits(engines.clone(), clock.clone(), options, limits)?;
     let shared = replica.shared().clone();
     let writer = Writer::new(engines.log.clone(), clock, shared.counters.clone());
@@ -154,13 +157,13 @@ pub fn start_with_limits(
         fetches: fetches.clone(),
         shared: shared.clone(),
     });
-    member.peers.spawn(Box::pin(take_messages(Arc::downgrade(&member), shared.inbox.clone())));
-    member.peers.spawn(Box::pin(replica.pulse(Part::Peers)));
+    member.peers.spawn(Box::pin(run_peer_turns(Arc::downgrade(&member), shared.inbox.clone())));
+    member.peers.spawn(Box::pin(replica.pulse(WatchedPart::Peers)));
     let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
     let for_fetcher = member;
     let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
     let of_flusher = shared.clone();
-    Ok(Running {
+    Ok(RunningMember {
         driver: spawn("kat-driver", &shared, move || for_driver.drive()),
         writer: spawn("kat-writer", &shared, move || {
             Meter::dedicate_thread();
@@ -180,14 +183,14 @@ struct Threads {
     driver: Mutex<Driver>,
     applier: Mutex<Applier>,
     /// A snapshot's store for the applier to install. It is set before later entries are queued.
-    restored: Mutex<Option<Restored>>,
+    restored: Mutex<Option<RestoredStore>>,
     peers: Arc<dyn Peers>,
     fetches: Arc<Queue<Fetch>>,
-    shared: Arc<Shared>,
+    shared: Arc<ReplicaState>,
 }
 
 /// The next step for the thread that has run a turn of the driver.
-struct Turn {
+struct AfterTurn {
     /// How long the driver is idle unless an input arrives.
     idle_for: Duration,
     /// Whether this thread applies the committed entries, because they are small.
@@ -196,7 +199,7 @@ struct Turn {
 
 /// The maximum bytes of committed entries that the writer applies itself instead of waking the
 /// applier: a few small commands.
-const APPLIED_BY_WRITER_MAX: usize = 2048;
+const WRITER_APPLY_BYTES_MAX: usize = 2048;
 
 impl Threads {
     /// Runs one turn of the driver on `inputs`. If it commits at most `small` bytes of entries, the
@@ -206,9 +209,9 @@ impl Threads {
         mut driver: MutexGuard<'_, Driver>,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> Turn {
-        let turn = self.shared.contain(|| self.run_driver(&mut driver, inputs, small));
-        turn.unwrap_or(Turn { idle_for: Duration::ZERO, apply_here: false })
+    ) -> AfterTurn {
+        let turn = self.shared.run_unless_crashed(|| self.run_driver(&mut driver, inputs, small));
+        turn.unwrap_or(AfterTurn { idle_for: Duration::ZERO, apply_here: false })
     }
 
     fn run_driver(
@@ -216,7 +219,7 @@ impl Threads {
         driver: &mut Driver,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> Turn {
+    ) -> AfterTurn {
         let shared = &self.shared;
         let mut inputs = inputs(&shared.inbox);
         let now = shared.now();
@@ -238,7 +241,7 @@ impl Threads {
             *self.restored.lock() = Some(restored);
             shared.committed.wake();
         }
-        let bytes: usize = committed.iter().map(weight).sum();
+        let bytes: usize = committed.iter().map(backlog_bytes).sum();
         let is_small = bytes > 0 && bytes <= small;
         if is_small {
             shared.committed.add(committed);
@@ -250,7 +253,7 @@ impl Threads {
         if stop && !shared.inbox.has_ended() {
             shared.inbox.end();
         }
-        Turn { idle_for: driver.patience(shared.now()), apply_here: is_small }
+        AfterTurn { idle_for: driver.patience(shared.now()), apply_here: is_small }
     }
 
     fn drive(&self) {
@@ -262,7 +265,7 @@ impl Threads {
             if let Some(reason) = self.shared.reader.disk_failure() {
                 self.shared.crash.record(&reason);
             }
-            patience = self.turn(self.driver.lock(), Inbox::take_beside_writer, 0).idle_for;
+            patience = self.turn(self.driver.lock(), Inbox::take_outside_writer, 0).idle_for;
         }
     }
 
@@ -278,10 +281,10 @@ impl Threads {
                 Meter::settle();
                 let inputs = |inbox: &Inbox| {
                     let mut inputs = vec![persisted];
-                    inputs.extend(inbox.take_behind_write());
+                    inputs.extend(inbox.take_after_write());
                     inputs
                 };
-                if self.turn(self.driver.lock(), inputs, APPLIED_BY_WRITER_MAX).apply_here {
+                if self.turn(self.driver.lock(), inputs, WRITER_APPLY_BYTES_MAX).apply_here {
                     self.apply_small();
                 }
             }
@@ -292,9 +295,9 @@ impl Threads {
     /// entry may delete a million keys, and heartbeats must not wait for it.
     fn turn_for_peers(&self) {
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
-        // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
+        // `RunningMember::stop` does not wait for this thread. The inbox ends under the same lock.
         if !inbox.has_ended() {
-            self.turn(driver, Inbox::take_beside_writer, 0);
+            self.turn(driver, Inbox::take_outside_writer, 0);
         }
     }
 
@@ -306,7 +309,7 @@ impl Threads {
         vitals.set_writer_applies(true);
         self.apply_committed(&mut applier);
         vitals.set_writer_applies(false);
-        if applier.has_chores() {
+        if applier.is_purge_or_flush_due() {
             self.shared.committed.wake();
         }
     }
@@ -315,7 +318,7 @@ impl Threads {
     fn apply_committed(&self, applier: &mut Applier) {
         // Take the entries first: those that follow a snapshot are queued after its store is set.
         let entries = self.shared.committed.take();
-        self.shared.contain(|| {
+        self.shared.run_unless_crashed(|| {
             if let Some(restored) = self.restored.lock().take() {
                 applier.replace(restored);
             }
@@ -337,7 +340,7 @@ impl Threads {
         while self.shared.committed.wait(patience) {
             let mut applier = self.applier.lock();
             self.apply_committed(&mut applier);
-            patience = self.shared.contain(|| applier.maybe_purge()).flatten();
+            patience = self.shared.run_unless_crashed(|| applier.maybe_purge()).flatten();
             if applier.take_flush_due() {
                 flushes.wake();
             }
@@ -349,7 +352,7 @@ impl Threads {
 
 /// Runs turns of the driver on the thread of the peer connections. It is a separate task, so that
 /// messages which arrive together share a turn.
-async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
+async fn run_peer_turns(member: Weak<Threads>, inbox: Inbox) {
     loop {
         inbox.await_messages().await;
         match member.upgrade() {
@@ -361,20 +364,20 @@ async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
     }
 }
 
-fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher {
+fn flush(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Flusher {
     if flusher.is_upgrade_due() {
         flushes.wake();
     }
-    shared.contain(|| flusher.report_start());
+    shared.run_unless_crashed(|| flusher.report_start());
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.
     let rewrite_tables = || {
-        if shared.contain(|| shared.reader.rewrite_tables()) == Some(true) {
+        if shared.run_unless_crashed(|| shared.reader.rewrite_tables()) == Some(true) {
             flushes.wake();
         }
     };
     rewrite_tables();
     while flusher.await_turn(flushes) {
-        shared.contain(|| shared.progress.flush_lag.cover(|| flusher.turn()));
+        shared.run_unless_crashed(|| shared.progress.flush_lag.run_flush(|| flusher.turn()));
         shared.progress.notify_all();
         rewrite_tables();
     }
@@ -384,13 +387,13 @@ fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher 
 /// Starts a thread of the member. Its result is `None` after a crash.
 fn spawn<T: Send + 'static>(
     name: &'static str,
-    shared: &Arc<Shared>,
+    shared: &Arc<ReplicaState>,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<Option<T>> {
     let shared = shared.clone();
     thread::Builder::new()
         .name(name.to_owned())
-        .spawn(move || shared.contain(body))
+        .spawn(move || shared.run_unless_crashed(body))
         .unwrap_or_else(|why| panic!("cannot start thread {name}: {why}"))
 }
 
@@ -464,7 +467,7 @@ mod tests {
         let outcome = submit(&replica, put("a", 1));
         let mut polls = tokio::time::interval(Duration::from_millis(50));
         let reported = async {
-            while replica.stall().is_none_or(|stall| stall.part != Part::LogWrites) {
+            while replica.stall().is_none_or(|stall| stall.part != WatchedPart::LogWrites) {
                 polls.tick().await;
             }
         };

@@ -14,21 +14,22 @@ use std::time::Duration;
 use super::failure::Failure;
 use super::inbox::Input;
 use super::replica::Replica;
-use crate::engine::{Flaw, Throttle, tolerate};
-use crate::store::{Caller, Digest, Mark, mark_request};
+use crate::engine::{ScrubError, Throttle, tolerate};
+use crate::store::{Caller, Digest, ScrubMark, mark_request};
 use kat_proto::ids::LogIndex;
 
-/// How many times a scrub tries to truncate the log past a damaged segment, `DROP_PAUSE` apart.
-const DROP_ATTEMPTS: usize = 40;
-const DROP_PAUSE: Duration = Duration::from_millis(250);
+/// How many times a scrub tries to truncate the log past a damaged segment, `SEGMENT_DROP_PAUSE`
+/// apart.
+const SEGMENT_DROP_ATTEMPTS: usize = 40;
+const SEGMENT_DROP_PAUSE: Duration = Duration::from_millis(250);
 
 /// The result of scrubbing one member's files.
 #[derive(Debug, Default)]
-pub struct Scrubbed {
+pub struct ScrubResult {
     /// The damage found in the store. If there is any, the log was not checked.
-    pub store: Option<Flaw>,
+    pub store: Option<ScrubError>,
     /// Damage in the log that truncation could not remove.
-    pub log: Option<Flaw>,
+    pub log: Option<ScrubError>,
     /// A description of the damage in a log segment that the scrub has dropped.
     pub dropped: Option<String>,
     /// The store's checksums at the mark; `None` without a mark, or if the store is damaged.
@@ -56,7 +57,7 @@ impl Replica {
 
     /// Waits for a scrub mark, and takes it. Cancel-safe.
     #[doc(hidden)]
-    pub async fn next_mark(&self) -> Mark {
+    pub async fn next_mark(&self) -> ScrubMark {
         let scrubs = &self.shared().scrubs;
         loop {
             if let Some(mark) = scrubs.mark.lock().take() {
@@ -85,25 +86,29 @@ impl Replica {
     /// Verifies the member's files, and hashes its keys at `mark`. This blocks. Returns `None` if
     /// the member has crashed.
     #[doc(hidden)]
-    pub fn scrub(&self, mark: Option<Mark>, throttle: &mut Throttle<'_>) -> Option<Scrubbed> {
+    pub fn scrub(
+        &self,
+        mark: Option<ScrubMark>,
+        throttle: &mut Throttle<'_>,
+    ) -> Option<ScrubResult> {
         self.contain(|| {
             // Damage that the hash meets is reported by the check of the tables.
             let digest = mark.and_then(|mark| tolerate(|| mark.digest(throttle)).ok()?);
             let scrubbed = self.scrub_files(throttle);
-            Scrubbed { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
+            ScrubResult { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
         })
     }
 
-    fn scrub_files(&self, throttle: &mut Throttle<'_>) -> Scrubbed {
+    fn scrub_files(&self, throttle: &mut Throttle<'_>) -> ScrubResult {
         let mut scrubbed =
-            Scrubbed { store: self.reader().scrub(throttle).err(), ..<_>::default() };
+            ScrubResult { store: self.reader().scrub(throttle).err(), ..<_>::default() };
         let log = self.shared().scrubs.log.upgrade();
         let Some(log) = log.filter(|_| scrubbed.store.is_none()) else { return scrubbed };
         scrubbed.log = log.scrub(throttle).err();
-        for _ in 0..DROP_ATTEMPTS {
-            let Some(Flaw::Segment(why, last)) = scrubbed.log else { break };
+        for _ in 0..SEGMENT_DROP_ATTEMPTS {
+            let Some(ScrubError::Segment(why, last)) = scrubbed.log else { break };
             self.cut_log_after(LogIndex(last));
-            std::thread::sleep(DROP_PAUSE);
+            std::thread::sleep(SEGMENT_DROP_PAUSE);
             scrubbed.log = log.scrub(throttle).err();
             scrubbed.dropped = scrubbed.log.is_none().then_some(why);
         }

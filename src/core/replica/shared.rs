@@ -1,4 +1,4 @@
-//! [`Shared`]: the state of a member that its handle, driver and applier share.
+//! [`ReplicaState`]: the state of a member that its handle, driver and applier share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,23 +15,23 @@ use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::journal::Journal;
 use super::leases::lessor::Lessor;
-use super::marks::Scrubs;
+use super::marks::ScrubState;
 use super::migration::Migration;
 use super::progress::Progress;
 use super::proposals::admission::Admission;
-use super::proposals::pending::Pending;
+use super::proposals::pending::PendingProposals;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
-use crate::consensus::{Committed, Identity};
+use crate::consensus::{CommittedEntry, Identity};
 use crate::engine::Generations;
 use crate::store::{self, Reader};
 use kat_proto::ids::{ClusterId, LogIndex};
 
 /// The state of one member that its threads share. Each part has its own lock.
-pub(super) struct Shared {
+pub(super) struct ReplicaState {
     pub(super) identity: Identity,
     /// Ids that the cluster had before it was recovered.
     pub(super) former_clusters: Vec<ClusterId>,
@@ -50,16 +50,16 @@ pub(super) struct Shared {
     /// The highest generation number that has been assigned.
     pub(super) last_generation: AtomicU64,
     pub(super) inbox: Inbox,
-    pub(super) committed: Queue<Committed>,
+    pub(super) committed: Queue<CommittedEntry>,
     pub(super) admission: Admission,
-    pub(super) pending: Pending,
+    pub(super) pending: PendingProposals,
     /// The CPU time of the writer and the applier that no command has been charged for yet.
     pub(super) write_meter: Meter,
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,
     pub(super) lessor: Lessor,
     pub(super) journal: Journal,
-    pub(super) scrubs: Scrubs,
+    pub(super) scrubs: ScrubState,
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,
     pub(super) counters: Counters,
@@ -90,12 +90,12 @@ impl OnlyMember {
     }
 
     /// Whether a store at the index `applied` is known to have every acknowledged write.
-    pub(super) fn holds(&self, applied: LogIndex) -> bool {
+    pub(super) fn allows_local_read(&self, applied: LogIndex) -> bool {
         applied.0 >= self.0.load(Ordering::SeqCst)
     }
 }
 
-impl Shared {
+impl ReplicaState {
     /// Returns the member's monotonic time.
     pub(super) fn now(&self) -> Duration {
         self.clock.now()
@@ -103,8 +103,8 @@ impl Shared {
 
     /// Runs `work` on a thread of the member, and catches a panic. After a crash it returns `None`,
     /// the threads exit, and all callers get an error.
-    pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        let done = self.crash.contain(work);
+    pub(super) fn run_unless_crashed<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let done = self.crash.run_unless_crashed(work);
         if done.is_none() {
             self.end();
         }

@@ -19,12 +19,12 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 use super::inbox::Input;
-use super::open::Unusable;
-use super::received::{Received, Restored};
+use super::open::UnusableMember;
+use super::received::{ReceivedSnapshot, RestoredStore};
 use super::replica::Replica;
 use crate::engine::Engine;
-use crate::store::stock::{self, Roster, Source, Unreadable, Votes};
-use crate::store::{self, ImportError, Imported, Membership, Store};
+use crate::store::stock::{self, RaftConfiguration, Roster, TakeoverPosition, UnreadableEtcdData};
+use crate::store::{self, ImportError, ImportSummary, Membership, Store};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
@@ -35,7 +35,11 @@ impl Replica {
     /// # Errors
     /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
     /// stays on the disk then.
-    pub fn import(&self, message: peer::Message, stream: impl Read) -> Result<Received, Unusable> {
+    pub fn import(
+        &self,
+        message: peer::Message,
+        stream: impl Read,
+    ) -> Result<ReceivedSnapshot, UnusableMember> {
         let cluster = self.identity().cluster;
         self.import_with(message, |engine| Store::import_stream(engine, stream, cluster))
     }
@@ -53,7 +57,7 @@ impl Replica {
         &self,
         mut message: peer::Message,
         database: impl Read + Seek,
-    ) -> Result<Received, Unusable> {
+    ) -> Result<ReceivedSnapshot, UnusableMember> {
         let snapshot = message.snapshot.take().unwrap_or_default();
         let cluster = self.identity().cluster;
         self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
@@ -64,7 +68,7 @@ impl Replica {
     #[doc(hidden)]
     pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
         let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
-        if !matches!(v2_store, Some(Err(Unreadable::V2Data))) {
+        if !matches!(v2_store, Some(Err(UnreadableEtcdData::V2Data))) {
             return Ok(());
         }
         if self.reader().members().is_empty() {
@@ -77,8 +81,8 @@ impl Replica {
     fn import_with(
         &self,
         message: peer::Message,
-        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
-    ) -> Result<Received, Unusable> {
+        fill: impl FnOnce(&dyn Engine) -> Result<ImportSummary, ImportError>,
+    ) -> Result<ReceivedSnapshot, UnusableMember> {
         let (shared, imports) = (self.shared(), &self.counters().imports);
         let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
@@ -90,39 +94,43 @@ impl Replica {
     fn import_store(
         &self,
         mut message: peer::Message,
-        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
+        fill: impl FnOnce(&dyn Engine) -> Result<ImportSummary, ImportError>,
         generation: u64,
-    ) -> Result<Received, Unusable> {
+    ) -> Result<ReceivedSnapshot, UnusableMember> {
         let shared = self.shared();
         let engine = shared.generations.open(generation);
-        let engine = engine.map_err(|why| Unusable::Damaged(format!("a new store: {why}")))?;
-        let damaged = |why: store::Damaged| Unusable::Damaged(why.to_string());
+        let engine =
+            engine.map_err(|why| UnusableMember::Damaged(format!("a new store: {why}")))?;
+        let damaged = |why: store::StoreDamage| UnusableMember::Damaged(why.to_string());
         let imported = fill(&*engine).map_err(|why| match why {
-            ImportError::Newer(writer) => Unusable::Newer(writer),
+            ImportError::Newer(writer) => UnusableMember::Newer(writer),
             ImportError::Damaged(why) => damaged(why),
         })?;
         let store = Store::open(engine, &shared.store_options).map_err(damaged)?;
         let (index, term) = (imported.index, imported.term);
-        self.check_successor(&store.reader())?;
+        self.check_snapshot_continues_store(&store.reader())?;
         let metadata = peer::SnapshotMetadata {
             conf_state: Some(conf_state(&store.reader().membership())),
             index: index.0,
             term: term.0,
         };
         message.snapshot = Some(peer::Snapshot { metadata: Some(metadata), ..Default::default() });
-        Ok(Received { message, restored: Restored { store, generation, index, term } })
+        Ok(ReceivedSnapshot { message, restored: RestoredStore { store, generation, index, term } })
     }
 
     /// Offers an imported snapshot to raft. If raft accepts it, it soon replaces the store.
     /// Otherwise the answer returns it as an error, for [`Replica::discard`].
-    pub fn install(&self, received: Received) -> oneshot::Receiver<Result<(), Box<Received>>> {
+    pub fn install(
+        &self,
+        received: ReceivedSnapshot,
+    ) -> oneshot::Receiver<Result<(), Box<ReceivedSnapshot>>> {
         let (answer, decision) = oneshot::channel();
         self.shared().inbox.push(Input::Snapshot(Box::new(received), answer));
         decision
     }
 
     /// Closes an imported snapshot that raft does not need, and removes its files. This blocks.
-    pub fn discard(&self, received: Received) {
+    pub fn discard(&self, received: ReceivedSnapshot) {
         let generation = received.restored.generation;
         drop(received);
         self.shared().generations.remove(generation);
@@ -136,8 +144,8 @@ pub fn import_etcd(
     cluster: ClusterId,
     snapshot: &peer::Snapshot,
     mut database: impl Read + Seek,
-) -> Result<Imported, ImportError> {
-    let bad = |why: &dyn Display| store::Damaged(format!("bad snapshot: {why}"));
+) -> Result<ImportSummary, ImportError> {
+    let bad = |why: &dyn Display| store::StoreDamage(format!("bad snapshot: {why}"));
     let mut facts = stock::inspect(&mut database).map_err(|why| bad(&why))?;
     facts.forget_outdated();
     let (index, term) = snapshot.metadata.as_ref().map_or((0, 0), |it| (it.index, it.term));
@@ -148,15 +156,17 @@ pub fn import_etcd(
     let roster = roster.transpose().map_err(|why| bad(&why))?;
     let roster = roster.filter(|roster| !roster.members().is_empty());
     let list = roster.as_ref().map_or(facts.members, Roster::members);
-    let votes = Votes::of_snapshot(snapshot).unwrap_or_else(|| Votes::of_list(&list));
+    let votes = RaftConfiguration::of_snapshot(snapshot)
+        .unwrap_or_else(|| RaftConfiguration::of_list(&list));
     if let Some(voter) = votes.unlisted_voter(&list) {
         return Err(bad(&format!("raft's voter {voter} is not in the member list")).into());
     }
-    for member in votes.strangers(&list) {
+    for member in votes.unknown_members(&list) {
         let hint = format!("etcdctl member remove {member}");
         tracing::warn!(hint, "the leader lists a member that raft does not know: it is left out");
     }
-    let source = Source { cluster, position: (LogIndex(index), Term(term)), roster, votes };
+    let source =
+        TakeoverPosition { cluster, position: (LogIndex(index), Term(term)), roster, votes };
     let imported = stock::import(engine, database, &source)?;
     stock::begin_compatible(engine);
     Ok(imported)
@@ -235,7 +245,8 @@ mod tests {
         let login = TokenChange::Assigned { token: token.clone(), user, password: <_>::default() };
         let shared = replica.shared();
         shared.tokens.on_applied(vec![login], shared.now());
-        let is_logged_in = || shared.tokens.login(&token, shared.now(), Duration::MAX).is_some();
+        let is_logged_in =
+            || shared.tokens.authenticate(&token, shared.now(), Duration::MAX).is_some();
         assert!(is_logged_in());
         let receive = || {
             let r#type = peer::MessageType::MsgSnapshot.into();

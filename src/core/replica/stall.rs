@@ -1,5 +1,5 @@
-//! [`Stall`]: a part of a member that has work and makes no progress; and [`Vitals`], through which
-//! the threads report their progress.
+//! [`Stall`]: a part of a member that has work and makes no progress; and [`StallSignals`], through
+//! which the threads report their progress.
 //!
 //! A stall has many possible causes, such as a hung disk, a lock or a blocked system call, so only
 //! progress is watched. The driver counts each part's ticks without progress (`watchdog.rs`), and a
@@ -24,7 +24,7 @@ const BEATS_WITHOUT_TICK: usize = 3;
 
 /// A part of a member that the watchdog checks for stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum WatchedPart {
     /// The driver, which runs raft.
     Driver,
     /// Writes and syncs of the raft log.
@@ -43,14 +43,14 @@ pub enum Part {
     Clients,
 }
 
-impl Part {
+impl WatchedPart {
     /// Returns the factor by which this part may pause longer than other parts. A flush writes
     /// megabytes in one step, and a client's request may keep its thread busy; neither delays other
     /// members.
-    pub(super) fn leniency(self) -> usize {
+    pub(super) fn stall_tolerance(self) -> usize {
         match self {
-            Part::Flush => 20,
-            Part::Clients => 2,
+            WatchedPart::Flush => 20,
+            WatchedPart::Clients => 2,
             _ => 1,
         }
     }
@@ -59,21 +59,21 @@ impl Part {
 /// A part of a member that has made no progress, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    pub(crate) part: Part,
+    pub(crate) part: WatchedPart,
     pub lasts: Duration,
 }
 
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.part {
-            Part::Driver => "raft has not run",
-            Part::LogWrites => "a write to the raft log has not returned",
-            Part::LogReads => "a read of the raft log has not returned",
-            Part::Store => "the store has applied nothing",
-            Part::Flush => "a flush of the store has not returned",
-            Part::Peers => "the thread of the peer connections has not run",
-            Part::Listeners => "the threads that accept connections have not run",
-            Part::Clients => "a thread that serves clients has not run",
+            WatchedPart::Driver => "raft has not run",
+            WatchedPart::LogWrites => "a write to the raft log has not returned",
+            WatchedPart::LogReads => "a read of the raft log has not returned",
+            WatchedPart::Store => "the store has applied nothing",
+            WatchedPart::Flush => "a flush of the store has not returned",
+            WatchedPart::Peers => "the thread of the peer connections has not run",
+            WatchedPart::Listeners => "the threads that accept connections have not run",
+            WatchedPart::Clients => "a thread that serves clients has not run",
         };
         write!(f, "{what} for {}s", self.lasts.as_secs())
     }
@@ -86,7 +86,7 @@ pub(super) fn report_after(timings: &Timings) -> Duration {
 
 /// The progress signal of one thread or operation. The watchdog checks it until it is dropped.
 pub(super) struct Pulse {
-    part: Part,
+    part: WatchedPart,
     /// Driver ticks since the last call of `beat`.
     silent: AtomicUsize,
     /// Calls of `beat` since the last driver tick.
@@ -103,7 +103,7 @@ impl Pulse {
 
 /// The progress signals of the member's threads, and the stall that the driver last found.
 #[derive(Default)]
-pub(super) struct Vitals {
+pub(super) struct StallSignals {
     pulses: Mutex<Vec<Weak<Pulse>>>,
     /// Whether the writer is applying entries, so that log writes wait for the store, not the disk.
     writer_applies: AtomicBool,
@@ -111,9 +111,9 @@ pub(super) struct Vitals {
     verdict: Mutex<Option<(Duration, Option<Stall>)>>,
 }
 
-impl Vitals {
+impl StallSignals {
     /// Starts watching `part` for stalls, until the returned pulse is dropped.
-    pub(super) fn watch(&self, part: Part) -> Arc<Pulse> {
+    pub(super) fn watch(&self, part: WatchedPart) -> Arc<Pulse> {
         let pulse =
             Arc::new(Pulse { part, silent: AtomicUsize::new(0), beats: AtomicUsize::new(0) });
         self.pulses.lock().push(Arc::downgrade(&pulse));
@@ -121,7 +121,7 @@ impl Vitals {
     }
 
     /// Counts a tick for each pulse, and visits its part with the ticks since its last beat.
-    pub(super) fn count_silence(&self, mut visit: impl FnMut(Part, usize)) {
+    pub(super) fn count_ticks_without_beat(&self, mut visit: impl FnMut(WatchedPart, usize)) {
         self.pulses.lock().retain(|pulse| {
             let Some(pulse) = pulse.upgrade() else { return false };
             pulse.beats.store(0, Ordering::Relaxed);
@@ -154,7 +154,7 @@ impl Vitals {
             self.pulses.lock().iter().filter_map(Weak::upgrade).any(runs)
         };
         if lasts > report_after(timings) && others_run() {
-            Some(Stall { part: Part::Driver, lasts })
+            Some(Stall { part: WatchedPart::Driver, lasts })
         } else {
             stall
         }

@@ -125,7 +125,7 @@ impl Disk {
         Engines { log: self.log.clone(), states: self.states.clone() }
     }
 
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningMember {
         start(self.engines(), Arc::new(SystemClock), Arc::new(NoPeers), &options()).unwrap()
     }
 
@@ -135,7 +135,7 @@ impl Disk {
     }
 
     /// What a crash leaves. The member that runs on it writes nothing more.
-    fn crash_under(&self, _: &Running) -> Disk {
+    fn crash_under(&self, _: &RunningMember) -> Disk {
         self.log.shut();
         self.crash();
         let again = Disk { log: Arc::new(Gated::new()), states: self.states.clone() };
@@ -521,7 +521,7 @@ async fn a_caller_reads_its_own_write_whichever_thread_applied_it() {
 }
 
 /// Starts a member with `force_new_cluster`, and waits until it serves.
-async fn secede(disk: &Disk) -> Running {
+async fn secede(disk: &Disk) -> RunningMember {
     let options = Options { force_new_cluster: true, ..options() };
     let running =
         start(disk.engines(), Arc::new(SystemClock), Arc::new(NoPeers), &options).unwrap();

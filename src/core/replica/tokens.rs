@@ -46,7 +46,7 @@ impl Tokens {
 
     /// Validates a token, and resets its time to live. Returns its user and the password hash at
     /// login; `None` if the token is unknown or was unused for `ttl`.
-    pub(super) fn login(
+    pub(super) fn authenticate(
         &self,
         token: &str,
         now: Duration,
@@ -97,7 +97,7 @@ mod tests {
     }
 
     fn user(tokens: &Tokens, token: &str, now: Duration, ttl: Duration) -> Option<String> {
-        tokens.login(token, now, ttl).map(|(user, _)| user)
+        tokens.authenticate(token, now, ttl).map(|(user, _)| user)
     }
 
     #[test]
@@ -160,7 +160,7 @@ mod tests {
         let login = Login { name: name.into(), prefix: "random".into() };
         let Reply::Token { token, .. } = change(Change::Login(login)).await else { panic!() };
         let tokens = &replica.shared().tokens;
-        let (user, password) = tokens.login(&token, replica.shared().now(), TTL).unwrap();
+        let (user, password) = tokens.authenticate(&token, replica.shared().now(), TTL).unwrap();
         let revision = replica.reader().auth_revision();
         assert_eq!(replica.user_of(&token, TTL).await, Some((user.clone(), revision)));
         let hashed_password = "b3RoZXI=".to_owned();

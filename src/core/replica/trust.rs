@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::marks::Doubt;
-use super::open::Unusable;
+use super::open::UnusableMember;
 use super::replica::Replica;
 use crate::engine::{Cause, Panic, SUPERSEDED, room_to_keep, tolerate};
 use crate::store::{KeyRange, Reader};
@@ -16,7 +16,7 @@ use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
 /// How long the sending of a snapshot waits for a scrub's verdict, which a slow peer can delay.
-const VERDICT_WITHIN: Duration = Duration::from_secs(10);
+const SCRUB_VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Replica {
     /// Returns the store's generation number, which changes when a snapshot replaces the store.
@@ -77,7 +77,8 @@ impl Replica {
     #[doc(hidden)]
     pub fn may_send_store(&self) -> bool {
         let (shared, doubt) = (self.shared(), *self.shared().scrubs.doubt.lock());
-        let is_late = doubt.is_some_and(|(_, _, since)| since + VERDICT_WITHIN < shared.now());
+        let is_late =
+            doubt.is_some_and(|(_, _, since)| since + SCRUB_VERDICT_TIMEOUT < shared.now());
         !self.is_suspect() || is_late && !self.has_finding()
     }
 
@@ -113,10 +114,14 @@ impl Replica {
 
     /// Refuses a snapshot that lacks this member's last write. Otherwise it saves a copy of the old
     /// store if the disk has room, because an equal last write does not prove an equal history.
-    pub(super) fn check_successor(&self, new: &Reader) -> Result<(), Unusable> {
+    pub(super) fn check_snapshot_continues_store(
+        &self,
+        new: &Reader,
+    ) -> Result<(), UnusableMember> {
         let (old, revision) = (self.reader(), self.reader().revision());
         if 0 < old.applied().0 && old.applied() < new.applied() {
-            let compare = || Some(writes(old, revision)? != writes(new, revision)?);
+            let compare =
+                || Some(writes_at_revision(old, revision)? != writes_at_revision(new, revision)?);
             let is_comparable = 1 < revision && self.known_damage().is_none();
             if is_comparable && let Ok(Some(differs)) = tolerate(compare) {
                 self.shared().scrubs.set_forked(differs);
@@ -126,13 +131,13 @@ impl Replica {
             }
         }
         let why = "the snapshot lacks acknowledged writes that this member has";
-        if self.is_forked() { Err(Unusable::Damaged(why.to_owned())) } else { Ok(()) }
+        if self.is_forked() { Err(UnusableMember::Damaged(why.to_owned())) } else { Ok(()) }
     }
 }
 
 /// Returns the writes of a revision as `(is a deletion, key-value)`; `None` if a compaction may
 /// have removed some.
-pub(super) fn writes(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
+pub(super) fn writes_at_revision(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
     let all = KeyRange { from: Bytes::from_static(&[0]), to: None };
     let changes = reader.history(&all, Revision(revision), 1).ok()?.changes.into_iter();
     let events = changes.filter(|it| it.revision.0 == revision).flat_map(|it| it.events);

@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::replica::Replica;
-use super::shared::Shared;
-use super::stall::{Part, Stall, report_after};
-use crate::consensus::{Condition, Turn};
+use super::shared::ReplicaState;
+use super::stall::{Stall, WatchedPart, report_after};
+use crate::consensus::{StallLevel, Turn};
 
 /// How many times longer than all its earlier steps the last step of applying an entry may take.
 /// The store reports no progress while it writes the entry's batch and publishes its events.
@@ -60,34 +60,35 @@ impl Watchdog {
     /// Counts a tick, publishes a stall, and returns the condition of the member.
     pub(super) fn on_tick(
         &mut self,
-        shared: &Shared,
+        shared: &ReplicaState,
         is_writing: bool,
         now: Duration,
-    ) -> Condition {
+    ) -> StallLevel {
         let vitals = &shared.progress.vitals;
         let is_writing = is_writing && !vitals.writer_applies();
         self.writing = if is_writing { self.writing + 1 } else { 0 };
         self.reading = if self.fetches > 0 { self.reading + 1 } else { 0 };
-        let applying = self.count_applying(shared.progress.backlog(), shared.reader.steps());
-        let mut worst = (Part::Store, applying);
-        let mut compare = |part: Part, ticks: usize| {
-            if ticks / part.leniency() > worst.1 / worst.0.leniency() {
+        let applying =
+            self.count_applying(shared.progress.backlog(), shared.reader.apply_progress());
+        let mut worst = (WatchedPart::Store, applying);
+        let mut compare = |part: WatchedPart, ticks: usize| {
+            if ticks / part.stall_tolerance() > worst.1 / worst.0.stall_tolerance() {
                 worst = (part, ticks);
             }
         };
-        compare(Part::LogWrites, self.writing);
-        compare(Part::LogReads, self.reading);
-        vitals.count_silence(compare);
+        compare(WatchedPart::LogWrites, self.writing);
+        compare(WatchedPart::LogReads, self.reading);
+        vitals.count_ticks_without_beat(compare);
         let ((part, ticks), timings) = (worst, &shared.timings);
         let time = |ticks| timings.heartbeat * u32::try_from(ticks).unwrap_or(u32::MAX);
-        let counted = ticks / part.leniency();
+        let counted = ticks / part.stall_tolerance();
         let stall =
             (time(counted) >= report_after(timings)).then(|| Stall { part, lasts: time(ticks) });
         log_change(vitals.publish(now, stall), stall);
         match 2 * counted / timings.election_ticks {
-            0 => Condition::Well,
-            1 | 2 => Condition::Slow,
-            _ => Condition::Stuck,
+            0 => StallLevel::Well,
+            1 | 2 => StallLevel::Slow,
+            _ => StallLevel::Stuck,
         }
     }
 
@@ -134,7 +135,7 @@ impl Replica {
     /// Returns a task that periodically proves that the runtime which polls it is running. The
     /// watchdog checks `part` until the task is dropped.
     #[doc(hidden)]
-    pub fn pulse(&self, part: Part) -> impl Future<Output = ()> + Send + use<> {
+    pub fn pulse(&self, part: WatchedPart) -> impl Future<Output = ()> + Send + use<> {
         let shared = self.shared();
         let pulse = shared.progress.vitals.watch(part);
         let interval = shared.timings.election_timeout() / 3;

@@ -7,12 +7,12 @@ use std::thread::{self, Builder, available_parallelism};
 pub const LOADER: &str = "kat-loader";
 
 /// The maximum number of loader threads. Each uses memory for the rows that it sorts.
-const THREADS_MAX: usize = 8;
+const LOADER_THREADS_MAX: usize = 8;
 
 /// Runs `worker` on one thread per core, and returns when all have finished. A worker's panic
 /// resumes on the calling thread.
 pub(super) fn on_all_cores(worker: &(dyn Fn() + Sync)) {
-    let threads = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    let threads = available_parallelism().map_or(1, usize::from).min(LOADER_THREADS_MAX);
     thread::scope(|scope| {
         // If a thread cannot be started, the other threads do its work.
         let start = |_| Builder::new().name(LOADER.to_owned()).spawn_scoped(scope, worker);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::clock::Clock;
 use super::counters::Counters;
-use crate::consensus::{LogWrite, Persisted, persist};
+use crate::consensus::{LogWrite, PersistedWrites, persist};
 use crate::engine::Engine;
 
 /// The maximum bytes of entries in one sync; the rest goes into the next. Their number has no
@@ -15,7 +15,7 @@ use crate::engine::Engine;
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The duration of a log sync above which a warning is logged, as in etcd.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Combines the waiting log writes into one batch with one sync.
 pub(super) struct Writer {
@@ -35,7 +35,7 @@ impl Writer {
 
     /// Takes up to `BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
     /// blocks until the batch is written and, if necessary, synced.
-    pub(super) fn turn(&self, waiting: &mut VecDeque<LogWrite>) -> Persisted {
+    pub(super) fn turn(&self, waiting: &mut VecDeque<LogWrite>) -> PersistedWrites {
         let (mut batch, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
         while let Some(write) = waiting.front() {
             bytes += write.bytes();
@@ -50,8 +50,9 @@ impl Writer {
         if persisted.synced {
             let took = self.clock.now().saturating_sub(began);
             self.counters.log_syncs.observe(took.as_secs_f64());
-            if took > SLOW {
-                tracing::warn!(event = "slow_fsync", ?took, expected = ?SLOW, "slow fdatasync");
+            if took > SLOW_SYNC_THRESHOLD {
+                let expected = SLOW_SYNC_THRESHOLD;
+                tracing::warn!(event = "slow_fsync", ?took, ?expected, "slow fdatasync");
             }
         }
         self.counters.log_bytes.inc_by(bytes as u64);

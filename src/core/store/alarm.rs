@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::outcome::Damaged;
+use super::outcome::StoreDamage;
 use super::rejection::Rejection;
 use super::schema::ALARMS;
 use crate::engine::Batch;
@@ -15,47 +15,47 @@ pub(super) struct Alarms(BTreeSet<Alarm>);
 
 /// An alarm type, as its number in etcd's API, so that an unknown type is kept too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Kind {
+struct AlarmKind {
     rank: u8,
     number: i32,
 }
 
-type Alarm = (Kind, u64);
+type Alarm = (AlarmKind, u64);
 
 /// The first byte of the row key of an alarm whose type is unknown.
-const OTHER: u8 = 0;
+const UNKNOWN_TYPE_TAG: u8 = 0;
 
-impl Kind {
-    const CORRUPT: Kind = Kind::of(AlarmType::Corrupt as i32);
-    const NO_SPACE: Kind = Kind::of(AlarmType::Nospace as i32);
-    const NONE: Kind = Kind::of(AlarmType::None as i32);
+impl AlarmKind {
+    const CORRUPT: AlarmKind = AlarmKind::of(AlarmType::Corrupt as i32);
+    const NO_SPACE: AlarmKind = AlarmKind::of(AlarmType::Nospace as i32);
+    const NONE: AlarmKind = AlarmKind::of(AlarmType::None as i32);
 
     /// Returns the type with this number. CORRUPT sorts first, then NOSPACE, then unknown types.
-    const fn of(number: i32) -> Kind {
+    const fn of(number: i32) -> AlarmKind {
         let rank = match number {
             2 => 0,
             1 => 1,
             _ => 2,
         };
-        Kind { rank, number }
+        AlarmKind { rank, number }
     }
 }
 
 impl Alarms {
     /// Loads an alarm from the key of its stored row.
-    pub(super) fn load(&mut self, key: &[u8]) -> Result<(), Damaged> {
+    pub(super) fn load(&mut self, key: &[u8]) -> Result<(), StoreDamage> {
         let read = || {
             let (kind, rest) = key.split_first()?;
             let (kind, member) = match *kind {
-                OTHER => {
+                UNKNOWN_TYPE_TAG => {
                     let (number, member) = rest.split_first_chunk()?;
-                    (Kind::of(i32::from_be_bytes(*number)), member)
+                    (AlarmKind::of(i32::from_be_bytes(*number)), member)
                 }
-                known => (Kind::of(i32::from(known)), rest),
+                known => (AlarmKind::of(i32::from(known)), rest),
             };
             Some((kind, u64::from_be_bytes(member.try_into().ok()?)))
         };
-        self.0.insert(read().ok_or_else(|| Damaged(format!("bad row of an alarm: {key:?}")))?);
+        self.0.insert(read().ok_or_else(|| StoreDamage(format!("bad row of an alarm: {key:?}")))?);
         Ok(())
     }
 
@@ -66,24 +66,24 @@ impl Alarms {
 
     /// Returns whether a CORRUPT alarm is active, which blocks all writes.
     pub(super) fn is_corrupt(&self) -> bool {
-        self.0.iter().any(|(kind, _)| *kind == Kind::CORRUPT)
+        self.0.iter().any(|(kind, _)| *kind == AlarmKind::CORRUPT)
     }
 
     /// Returns whether a NOSPACE alarm is active, which blocks writes that need space.
-    pub(super) fn is_full(&self) -> bool {
-        self.0.iter().any(|(kind, _)| *kind == Kind::NO_SPACE)
+    pub(super) fn has_nospace(&self) -> bool {
+        self.0.iter().any(|(kind, _)| *kind == AlarmKind::NO_SPACE)
     }
 
     /// Lists, raises or clears alarms. Returns the alarms for the response, and whether the set of
     /// active alarms changed.
-    pub(super) fn carry_out(
+    pub(super) fn apply_request(
         &mut self,
         request: &AlarmRequest,
         batch: &mut Batch,
     ) -> Result<(Vec<AlarmMember>, bool), Rejection> {
         let action = AlarmAction::try_from(request.action).or(Err(Rejection::Malformed))?;
-        let kind = Kind::of(request.alarm);
-        if kind == Kind::NONE {
+        let kind = AlarmKind::of(request.alarm);
+        if kind == AlarmKind::NONE {
             let all = if action == AlarmAction::Get { self.all() } else { Vec::new() };
             return Ok((all, false));
         }
@@ -108,7 +108,7 @@ impl Alarms {
 
 /// Writes the row of an alarm.
 pub(super) fn write(alarm: &AlarmMember, batch: &mut Batch) {
-    batch.put(ALARMS, &key((Kind::of(alarm.alarm), alarm.member_id)), &[]);
+    batch.put(ALARMS, &key((AlarmKind::of(alarm.alarm), alarm.member_id)), &[]);
 }
 
 fn member((kind, member_id): Alarm) -> AlarmMember {
@@ -117,9 +117,9 @@ fn member((kind, member_id): Alarm) -> AlarmMember {
 
 fn key((kind, member): Alarm) -> Vec<u8> {
     let head = match kind {
-        Kind::NO_SPACE => vec![1],
-        Kind::CORRUPT => vec![2],
-        Kind { number, .. } => [&[OTHER][..], &number.to_be_bytes()].concat(),
+        AlarmKind::NO_SPACE => vec![1],
+        AlarmKind::CORRUPT => vec![2],
+        AlarmKind { number, .. } => [&[UNKNOWN_TYPE_TAG][..], &number.to_be_bytes()].concat(),
     };
     [head, member.to_be_bytes().to_vec()].concat()
 }

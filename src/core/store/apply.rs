@@ -10,20 +10,20 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::command::{AccountChange, Caller, Reply, Request, operation, read_entry};
-use super::compaction::Jobs;
+use super::command::{AccountChange, Caller, Reply, Request, operation_name, read_entry};
+use super::compaction::PurgeQueue;
 use super::cost::prices::Cost;
-use super::outcome::{Answer, Applied, LeaseChange, Purged};
+use super::outcome::{AppliedEntry, CommandOutcome, FinishedPurge, LeaseChange};
 use super::read::range::header;
 use super::reader::Reader;
 use super::rejection::Rejection;
-use super::schema::{META, meta, pair_row};
+use super::schema::{META, encode_pair, meta};
 use super::stamp;
 use super::stock::{Limits, Rules, is_etcd_entry};
-use super::txn::{Decided, check_put};
-use super::view::{Current, Published, Shared};
-use super::work::Work;
-use super::write::Write;
+use super::txn::{EvaluatedTxn, check_put};
+use super::view::{CurrentStore, PublishedPosition, SharedStore};
+use super::work::PendingEntry;
+use super::write::WriteTxn;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, Term};
 use kat_proto::kat::archive::Revision;
@@ -47,17 +47,17 @@ impl Default for Options {
 
 /// One member's state machine: its keys, leases, users, alarms and member list.
 pub struct Store {
-    pub(super) shared: Arc<Shared>,
-    pub(super) jobs: Jobs,
+    pub(super) shared: Arc<SharedStore>,
+    pub(super) jobs: PurgeQueue,
     pub(super) etcd_limits: Limits,
     /// The pointer through which readers reach `shared`. It is swapped when the store is replaced.
-    current: Arc<Current>,
+    current: Arc<CurrentStore>,
 }
 
 impl Store {
     /// Creates a store from its loaded state and its pending purges.
-    pub(super) fn new(shared: Arc<Shared>, jobs: Jobs) -> Store {
-        let current = Arc::new(Current::new(Arc::clone(&shared)));
+    pub(super) fn new(shared: Arc<SharedStore>, jobs: PurgeQueue) -> Store {
+        let current = Arc::new(CurrentStore::new(Arc::clone(&shared)));
         Store { shared, jobs, etcd_limits: Limits::default(), current }
     }
 
@@ -75,7 +75,7 @@ impl Store {
         newer.shared.set_policy(self.shared.policy.read().clone());
         // A snapshot in etcd's form does not name the release of the stock members.
         let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
-        newer.follow(stock, &mut batch);
+        newer.set_stock_release(stock, &mut batch);
         if !batch.is_empty() {
             newer.shared.engine.write(batch);
         }
@@ -85,7 +85,7 @@ impl Store {
 
     /// Applies one raft log entry as one engine batch. `data` is empty for the no-op entry of a new
     /// raft leader.
-    pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
+    pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> AppliedEntry {
         self.apply_stamped(index, term, data, &mut Vec::new(), &mut Vec::new())
     }
 
@@ -98,12 +98,12 @@ impl Store {
         data: &Bytes,
         authors: &mut Vec<Revision>,
         costs: &mut Vec<Cost>,
-    ) -> Applied {
+    ) -> AppliedEntry {
         let before = self.shared.state.read().published;
         assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
-        let mut work = Work::default();
+        let mut work = PendingEntry::default();
         if is_etcd_entry(data) {
-            let done = Cost::done();
+            let done = Cost::thread_total();
             self.apply_etcd(index, data, &mut work);
             costs.push(Cost::done_since(done));
             if work.applied.membership.is_some() {
@@ -116,15 +116,18 @@ impl Store {
         work.batch.reserve(data.len() / 16 * 17 + 32 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
         for (id, request, stamp) in commands {
-            let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));
+            let operation =
+                request.as_ref().map_or("unknown", |(_, request)| operation_name(request));
             let stamped = stamp.zip(request.as_ref());
             let author = stamped.map(|(it, (caller, request))| stamp::author(it, caller, request));
-            let (known, done) = (work.applied.changes.len(), Cost::done());
+            let (known, done) = (work.applied.changes.len(), Cost::thread_total());
             let outcome = match request {
-                Some((caller, request)) => self.carry_out(index, &caller, request, &mut work),
+                Some((caller, request)) => {
+                    self.admit_and_execute(index, &caller, request, &mut work)
+                }
                 None => Err(Rejection::Malformed),
             };
-            work.applied.answers.push(Answer { id, operation, outcome });
+            work.applied.answers.push(CommandOutcome { id, operation, outcome });
             costs.push(Cost::done_since(done));
             if let Some(author) = author {
                 let made = work.applied.changes[known..].iter();
@@ -136,41 +139,47 @@ impl Store {
     }
 
     /// Writes the entry's batch to the engine, and makes the entry visible to readers.
-    fn publish(&self, applied: LogIndex, term: Term, before: Published, work: Work) -> Applied {
-        let Work { mut batch, applied: done, .. } = work;
+    fn publish(
+        &self,
+        applied: LogIndex,
+        term: Term,
+        before: PublishedPosition,
+        work: PendingEntry,
+    ) -> AppliedEntry {
+        let PendingEntry { mut batch, applied: done, .. } = work;
         let revision = self.shared.state.read().keyspace.revision;
-        let place = pair_row(applied.0.cast_signed(), term.0.cast_signed());
+        let place = encode_pair(applied.0.cast_signed(), term.0.cast_signed());
         batch.put(META, meta::APPLIED, &place);
         if revision != before.revision {
             batch.put(META, meta::REVISION, &revision.to_be_bytes());
         }
         let (allocated, in_use) = {
             let state = self.shared.state.read();
-            (state.allocated, state.in_use())
+            (state.allocated, state.bytes_in_use())
         };
         if in_use > allocated {
             batch.put(META, meta::ALLOCATED, &in_use.to_be_bytes());
         }
         self.shared.engine.write(batch);
         let mut state = self.shared.state.write();
-        state.published = Published { applied, revision, compacted: self.jobs.scheduled };
+        state.published = PublishedPosition { applied, revision, compacted: self.jobs.scheduled };
         state.allocated = allocated.max(in_use);
         if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
             self.shared.is_compatible.store(false, Ordering::Release);
         }
-        let flips = state.keyspace.settle();
+        let flips = state.keyspace.take_flips();
         drop(state);
         drop(flips);
         self.shared.review_prefixes();
         done
     }
 
-    fn carry_out(
+    fn admit_and_execute(
         &mut self,
         index: LogIndex,
         caller: &Caller,
         request: Request,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         self.shared.state.read().gate(Rules::OWN_LOG).admit(caller, &request)?;
         if let Request::Compact(compact) = &request
@@ -187,12 +196,12 @@ impl Store {
         &mut self,
         index: LogIndex,
         request: Request,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         match request {
             Request::Put(put) => self.put(&put, work),
             Request::DeleteRange(delete) => {
-                let mut write = Write::begin(&self.shared, work);
+                let mut write = WriteTxn::begin(&self.shared, work);
                 let response = write.delete_range(&delete);
                 write.end();
                 Ok(Reply::DeleteRange(response))
@@ -212,13 +221,13 @@ impl Store {
             Request::Alarm(alarm) => self.alarm(&alarm, work),
             Request::MemberAttributes(attributes) => {
                 let members = &mut self.shared.state.write().members;
-                members.describe(attributes, &mut work.batch).map(|()| Reply::Done)
+                members.set_attributes(attributes, &mut work.batch).map(|()| Reply::Done)
             }
             Request::ClusterVersion(version) => {
-                self.shared.state.write().members.decide(version, &mut work.batch);
+                self.shared.state.write().members.set_cluster_version(version, &mut work.batch);
                 // Once a migration is finished, the rules of stock etcd's release no longer apply.
                 let stock = self.shared.state.read().stock;
-                self.follow(stock, &mut work.batch);
+                self.set_stock_release(stock, &mut work.batch);
                 Ok(Reply::Done)
             }
             Request::MemberAdd(_)
@@ -226,11 +235,11 @@ impl Store {
             | Request::MemberPromote(_)
             | Request::MemberUpdate(_) => self.change_members(request, work),
             Request::Downgrade(downgrade) => {
-                self.shared.state.write().members.put_back(downgrade, &mut work.batch);
+                self.shared.state.write().members.set_downgrade(downgrade, &mut work.batch);
                 Ok(Reply::Done)
             }
             Request::Accounts(accounts) => {
-                self.account(accounts.change.ok_or(Rejection::Malformed)?, index, work)
+                self.change_auth(accounts.change.ok_or(Rejection::Malformed)?, index, work)
             }
         }
     }
@@ -239,25 +248,29 @@ impl Store {
         self.shared.state.read().keyspace.revision
     }
 
-    fn put(&self, put: &pb::PutRequest, work: &mut Work) -> Result<Reply, Rejection> {
+    fn put(&self, put: &pb::PutRequest, work: &mut PendingEntry) -> Result<Reply, Rejection> {
         check_put(self.shared.tip(work), put)?;
-        let mut write = Write::begin(&self.shared, work);
+        let mut write = WriteTxn::begin(&self.shared, work);
         let response = write.put(put);
         write.end();
         Ok(Reply::Put(response))
     }
 
-    pub(super) fn txn(&self, txn: &pb::TxnRequest, work: &mut Work) -> Result<Reply, Rejection> {
+    pub(super) fn txn(
+        &self,
+        txn: &pb::TxnRequest,
+        work: &mut PendingEntry,
+    ) -> Result<Reply, Rejection> {
         let source = self.shared.tip(work);
-        let decided = Decided::new(source, txn)?;
-        let current = Published {
+        let decided = EvaluatedTxn::new(source, txn)?;
+        let current = PublishedPosition {
             applied: LogIndex(0),
             revision: self.revision(),
             compacted: self.jobs.scheduled,
         };
         decided.check(source, current)?;
-        let mut write = Write::begin(&self.shared, work);
-        let response = decided.carry_out(&mut write);
+        let mut write = WriteTxn::begin(&self.shared, work);
+        let response = decided.execute(&mut write);
         let header = header(write.end());
         Ok(Reply::Txn(pb::TxnResponse { header, ..response }))
     }
@@ -265,7 +278,7 @@ impl Store {
     fn compact(
         &mut self,
         compact: pb::CompactionRequest,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let revision = self.revision();
         self.jobs.schedule(compact.revision, revision, &mut work.batch)?;
@@ -273,7 +286,11 @@ impl Store {
         Ok(Reply::Compact(pb::CompactionResponse { header: header(revision) }))
     }
 
-    fn grant(&self, grant: pb::LeaseGrantRequest, work: &mut Work) -> Result<Reply, Rejection> {
+    fn grant(
+        &self,
+        grant: pb::LeaseGrantRequest,
+        work: &mut PendingEntry,
+    ) -> Result<Reply, Rejection> {
         let id = self.shared.state.write().leases.grant(grant, &mut work.batch)?;
         work.applied.leases.push(LeaseChange::Granted(id, grant.ttl));
         Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
@@ -284,7 +301,7 @@ impl Store {
         }))
     }
 
-    fn revoke(&self, id: LeaseId, work: &mut Work) -> Result<Reply, Rejection> {
+    fn revoke(&self, id: LeaseId, work: &mut PendingEntry) -> Result<Reply, Rejection> {
         if !self.end_lease(id, work) {
             return Err(Rejection::LeaseNotFound);
         }
@@ -292,11 +309,11 @@ impl Store {
     }
 
     /// Ends a lease, and deletes its keys in one revision. Returns whether the lease existed.
-    fn end_lease(&self, id: LeaseId, work: &mut Work) -> bool {
+    fn end_lease(&self, id: LeaseId, work: &mut PendingEntry) -> bool {
         if !self.shared.state.read().leases.exists(id) {
             return false;
         }
-        let mut write = Write::begin(&self.shared, work);
+        let mut write = WriteTxn::begin(&self.shared, work);
         write.delete_lease_keys(id);
         write.end();
         self.shared.state.write().leases.end(id, &mut work.batch);
@@ -304,7 +321,7 @@ impl Store {
         true
     }
 
-    fn checkpoint(&self, request: &pb::LeaseCheckpointRequest, work: &mut Work) -> Reply {
+    fn checkpoint(&self, request: &pb::LeaseCheckpointRequest, work: &mut PendingEntry) -> Reply {
         let mut state = self.shared.state.write();
         for checkpoint in &request.checkpoints {
             if let Some(remaining) = state.leases.checkpoint(checkpoint, &mut work.batch) {
@@ -316,15 +333,23 @@ impl Store {
         Reply::LeaseCheckpoint(pb::LeaseCheckpointResponse { header })
     }
 
-    fn alarm(&self, request: &pb::AlarmRequest, work: &mut Work) -> Result<Reply, Rejection> {
+    fn alarm(
+        &self,
+        request: &pb::AlarmRequest,
+        work: &mut PendingEntry,
+    ) -> Result<Reply, Rejection> {
         let mut state = self.shared.state.write();
-        let (alarms, changed) = state.alarms.carry_out(request, &mut work.batch)?;
+        let (alarms, changed) = state.alarms.apply_request(request, &mut work.batch)?;
         work.applied.alarms |= changed;
         let header = header(state.keyspace.revision);
         Ok(Reply::Alarm(pb::AlarmResponse { header, alarms }))
     }
 
-    fn change_members(&self, request: Request, work: &mut Work) -> Result<Reply, Rejection> {
+    fn change_members(
+        &self,
+        request: Request,
+        work: &mut PendingEntry,
+    ) -> Result<Reply, Rejection> {
         let members = &mut self.shared.state.write().members;
         members.change(request, &mut work.batch)?;
         self.shared.has_learner.store(members.has_learner(), Ordering::Release);
@@ -332,11 +357,11 @@ impl Store {
         Ok(Reply::Members(members.all().cloned().collect()))
     }
 
-    fn account(
+    fn change_auth(
         &self,
         change: AccountChange,
         index: LogIndex,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let mut state = self.shared.state.write();
         let format = state.members.format();
@@ -357,7 +382,7 @@ impl Store {
     }
 
     /// Returns whether the last purge kept compacted rows that a slow range response still needed.
-    pub(crate) fn has_leftovers(&self) -> bool {
+    pub(crate) fn has_unpurged_rows(&self) -> bool {
         self.jobs.has_leftovers
     }
 
@@ -375,14 +400,14 @@ impl Store {
     }
 
     /// Returns the compaction whose purge has finished since the previous call, if any.
-    pub fn take_purged(&mut self) -> Option<Purged> {
+    pub fn take_purged(&mut self) -> Option<FinishedPurge> {
         self.jobs.take_finished()
     }
 
     /// Resets the high-water mark of the allocated size (defragmentation).
     pub fn settle(&mut self) {
         let mut state = self.shared.state.write();
-        state.allocated = state.in_use();
+        state.allocated = state.bytes_in_use();
         let allocated = state.allocated;
         drop(state);
         let mut batch = crate::engine::Batch::default();

@@ -1,4 +1,4 @@
-//! [`Accounts`]: the users, their roles, and the permissions of each role.
+//! [`AuthStore`]: the users, their roles, and the permissions of each role.
 //!
 //! Users and roles can be defined long before authentication is enabled. Every effective change
 //! raises the auth revision, and leaves the keyspace revision alone. Passwords arrive as bcrypt
@@ -16,12 +16,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::command::AccountChange as Change;
-use super::outcome::{Damaged, Reduced, TokenChange};
-use super::permissions::{Access, Rights, grants, is_valid};
-use super::rejection::Denied;
-use super::schema::{AUTH, GRANTS_FORMAT, number};
+use super::outcome::{ReducedAccess, StoreDamage, TokenChange};
+use super::permissions::{Access, MergedPermissions, grants, is_valid};
+use super::rejection::AuthRejection;
+use super::schema::{AUTH, GRANTS_FORMAT, decode_i64};
 pub(super) use super::schema::{ROLE, USER};
-use super::work::Work;
+use super::work::PendingEntry;
 use crate::engine::Batch;
 use kat_proto::authpb::permission::Type;
 use kat_proto::authpb::{Permission, Role, User, UserAddOptions};
@@ -33,26 +33,26 @@ use kat_proto::kat::log::Login;
 pub(super) const ROOT: &str = "root";
 
 /// The auth revision before any change of users or roles.
-pub(super) const FIRST_REVISION: u64 = 1;
+pub(super) const FIRST_AUTH_REVISION: u64 = 1;
 
 /// The key of the row that exists while authentication is on.
-pub(super) const ON: &[u8] = b"on";
-pub(super) const REVISION: &[u8] = b"revision";
+pub(super) const AUTH_ENABLED_KEY: &[u8] = b"on";
+pub(super) const AUTH_REVISION_KEY: &[u8] = b"revision";
 
-impl Reduced {
+impl ReducedAccess {
     /// Returns whose read access a change may reduce, judging by the request alone.
-    fn by(change: &Change) -> Option<Reduced> {
+    fn by(change: &Change) -> Option<ReducedAccess> {
         match change {
-            Change::UserChangePassword(request) => Some(Reduced::Of(request.name.clone())),
-            Change::UserDelete(request) => Some(Reduced::Of(request.name.clone())),
-            Change::UserRevokeRole(request) => Some(Reduced::Of(request.name.clone())),
+            Change::UserChangePassword(request) => Some(ReducedAccess::Of(request.name.clone())),
+            Change::UserDelete(request) => Some(ReducedAccess::Of(request.name.clone())),
+            Change::UserRevokeRole(request) => Some(ReducedAccess::Of(request.name.clone())),
             // A permission without read access may replace a permission with read access.
             Change::RoleGrantPermission(request) => {
                 let reads = request.perm.as_ref().is_some_and(|it| grants(it, Access::Read));
-                (!reads).then_some(Reduced::OfAll)
+                (!reads).then_some(ReducedAccess::OfAll)
             }
             Change::Enable(_) | Change::RoleDelete(_) | Change::RoleRevokePermission(_) => {
-                Some(Reduced::OfAll)
+                Some(ReducedAccess::OfAll)
             }
             Change::Login(_)
             | Change::Disable(_)
@@ -64,21 +64,21 @@ impl Reduced {
 }
 
 /// All users and roles.
-pub(super) struct Accounts {
+pub(super) struct AuthStore {
     is_on: bool,
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
     /// The merged permissions of each user, derived from `users` and `roles`.
-    rights: BTreeMap<String, Rights>,
+    rights: BTreeMap<String, MergedPermissions>,
     has_empty_keys: bool,
 }
 
-impl Default for Accounts {
-    fn default() -> Accounts {
-        Accounts {
+impl Default for AuthStore {
+    fn default() -> AuthStore {
+        AuthStore {
             is_on: false,
-            revision: FIRST_REVISION,
+            revision: FIRST_AUTH_REVISION,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             rights: BTreeMap::new(),
@@ -88,23 +88,23 @@ impl Default for Accounts {
 }
 
 /// Whether a user has a role.
-pub(super) fn holds(user: &User, role: &str) -> bool {
+pub(super) fn has_role(user: &User, role: &str) -> bool {
     user.roles.iter().any(|held| held == role)
 }
 
-impl Accounts {
+impl AuthStore {
     /// Loads one stored row: a user, a role, the auth revision, or the flag that auth is on.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
+    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
         self.try_load(key, row)
-            .ok_or_else(|| Damaged(format!("bad row of a user or role: {key:?}")))
+            .ok_or_else(|| StoreDamage(format!("bad row of a user or role: {key:?}")))
     }
 
     fn try_load(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let key = std::str::from_utf8(key).ok()?;
-        if key.as_bytes() == ON {
+        if key.as_bytes() == AUTH_ENABLED_KEY {
             self.is_on = true;
-        } else if key.as_bytes() == REVISION {
-            self.revision = number(row)?.cast_unsigned();
+        } else if key.as_bytes() == AUTH_REVISION_KEY {
+            self.revision = decode_i64(row)?.cast_unsigned();
         } else if let Some(name) = key.strip_prefix(USER) {
             self.users.insert(name.to_owned(), User::decode(row).ok()?);
         } else {
@@ -115,8 +115,9 @@ impl Accounts {
     }
 
     /// Recomputes the merged permissions of all users.
-    pub(super) fn refresh(&mut self) {
-        let rights = |name: &String| (name.clone(), Rights::of(self.permissions_of_user(name)));
+    pub(super) fn rebuild_permissions(&mut self) {
+        let rights =
+            |name: &String| (name.clone(), MergedPermissions::of(self.permissions_of_user(name)));
         self.rights = self.users.keys().map(rights).collect();
         let mut all = self.roles.values().flat_map(|role| &role.key_permission);
         self.has_empty_keys = all.any(|permission| permission.key.is_empty());
@@ -144,13 +145,13 @@ impl Accounts {
     }
 
     /// Looks up a user by name.
-    pub(super) fn user(&self, name: &str) -> Result<&User, Denied> {
-        self.users.get(name).ok_or(Denied::UserNotFound)
+    pub(super) fn user(&self, name: &str) -> Result<&User, AuthRejection> {
+        self.users.get(name).ok_or(AuthRejection::UserNotFound)
     }
 
     /// Returns the permissions of a role. The role `root` may read and write all keys.
-    pub(super) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Denied> {
-        let found = self.roles.get(role).ok_or(Denied::RoleNotFound)?;
+    pub(super) fn permissions(&self, role: &str) -> Result<Vec<Permission>, AuthRejection> {
+        let found = self.roles.get(role).ok_or(AuthRejection::RoleNotFound)?;
         if role != ROOT {
             return Ok(found.key_permission.clone());
         }
@@ -160,7 +161,7 @@ impl Accounts {
     }
 
     /// Returns the merged permissions of a user's roles; `None` if the user does not exist.
-    pub(super) fn rights(&self, user: &str) -> Option<&Rights> {
+    pub(super) fn merged_permissions(&self, user: &str) -> Option<&MergedPermissions> {
         self.rights.get(user)
     }
 
@@ -175,13 +176,13 @@ impl Accounts {
     }
 
     /// Returns a user's password hash, to verify a login.
-    pub(super) fn password(&self, name: &str) -> Result<Vec<u8>, Denied> {
+    pub(super) fn password(&self, name: &str) -> Result<Vec<u8>, AuthRejection> {
         if !self.is_on {
-            return Err(Denied::AuthNotEnabled);
+            return Err(AuthRejection::AuthNotEnabled);
         }
-        let user = self.users.get(name).ok_or(Denied::AuthFailed)?;
+        let user = self.users.get(name).ok_or(AuthRejection::AuthFailed)?;
         if is_without_password(user) {
-            return Err(Denied::NoPasswordUser);
+            return Err(AuthRejection::NoPasswordUser);
         }
         Ok(user.password.to_vec())
     }
@@ -193,10 +194,10 @@ impl Accounts {
         change: Change,
         index: LogIndex,
         format: u32,
-        work: &mut Work,
-    ) -> Result<Option<String>, Denied> {
+        work: &mut PendingEntry,
+    ) -> Result<Option<String>, AuthRejection> {
         let revision = self.revision;
-        let reduced = Reduced::by(&change);
+        let reduced = ReducedAccess::by(&change);
         match change {
             Change::Login(login) => return self.login(login, index, work).map(Some),
             Change::Enable(_) => self.enable(&mut work.batch)?,
@@ -212,20 +213,25 @@ impl Accounts {
             Change::RoleRevokePermission(request) => self.revoke(&request, &mut work.batch)?,
         }
         if self.revision != revision {
-            work.batch.put(AUTH, REVISION, &self.revision.to_be_bytes());
-            self.refresh();
+            work.batch.put(AUTH, AUTH_REVISION_KEY, &self.revision.to_be_bytes());
+            self.rebuild_permissions();
         }
         work.applied.reduced.extend(reduced);
         Ok(None)
     }
 
-    fn login(&self, login: Login, index: LogIndex, work: &mut Work) -> Result<String, Denied> {
+    fn login(
+        &self,
+        login: Login,
+        index: LogIndex,
+        work: &mut PendingEntry,
+    ) -> Result<String, AuthRejection> {
         if !self.is_on {
-            return Err(Denied::AuthNotEnabled);
+            return Err(AuthRejection::AuthNotEnabled);
         }
-        let user = self.users.get(&login.name).ok_or(Denied::AuthFailed)?;
+        let user = self.users.get(&login.name).ok_or(AuthRejection::AuthFailed)?;
         if is_without_password(user) {
-            return Err(Denied::AuthFailed);
+            return Err(AuthRejection::AuthFailed);
         }
         // A JWT is made by the member that received the login, which has the signing keys.
         if login.prefix.is_empty() {
@@ -239,26 +245,26 @@ impl Accounts {
     }
 
     /// Enables authentication. Does nothing if it is already enabled.
-    fn enable(&mut self, batch: &mut Batch) -> Result<(), Denied> {
+    fn enable(&mut self, batch: &mut Batch) -> Result<(), AuthRejection> {
         if self.is_on {
             return Ok(());
         }
-        let root = self.users.get(ROOT).ok_or(Denied::RootUserNotExist)?;
-        if !holds(root, ROOT) {
-            return Err(Denied::RootRoleNotExist);
+        let root = self.users.get(ROOT).ok_or(AuthRejection::RootUserNotExist)?;
+        if !has_role(root, ROOT) {
+            return Err(AuthRejection::RootRoleNotExist);
         }
         self.is_on = true;
-        batch.put(AUTH, ON, &[1]);
+        batch.put(AUTH, AUTH_ENABLED_KEY, &[1]);
         Ok(())
     }
 
-    fn disable(&mut self, work: &mut Work) {
+    fn disable(&mut self, work: &mut PendingEntry) {
         if !self.is_on {
             return;
         }
         self.is_on = false;
         self.revision += 1;
-        work.batch.delete(AUTH, ON);
+        work.batch.delete(AUTH, AUTH_ENABLED_KEY);
         work.applied.tokens.push(TokenChange::Cleared);
     }
 
@@ -266,16 +272,20 @@ impl Accounts {
         &mut self,
         request: pb::AuthUserAddRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthRejection> {
         let pb::AuthUserAddRequest { name, hashed_password, options, .. } = request;
         if name.is_empty() {
-            return Err(Denied::UserEmpty);
+            return Err(AuthRejection::UserEmpty);
         }
         if self.users.contains_key(&name) {
-            return Err(Denied::UserAlreadyExists);
+            return Err(AuthRejection::UserAlreadyExists);
         }
         let options = options.unwrap_or(UserAddOptions { no_password: false });
-        let password = if options.no_password { Bytes::new() } else { hash(&hashed_password)? };
+        let password = if options.no_password {
+            Bytes::new()
+        } else {
+            decode_password_hash(&hashed_password)?
+        };
         let user =
             User { name: name.clone().into(), password, roles: Vec::new(), options: Some(options) };
         write_user(&name, &user, batch);
@@ -287,12 +297,13 @@ impl Accounts {
     fn change_password(
         &mut self,
         request: pb::AuthUserChangePasswordRequest,
-        work: &mut Work,
-    ) -> Result<(), Denied> {
+        work: &mut PendingEntry,
+    ) -> Result<(), AuthRejection> {
         let name = request.name;
-        let user = self.users.get_mut(&name).ok_or(Denied::UserNotFound)?;
+        let user = self.users.get_mut(&name).ok_or(AuthRejection::UserNotFound)?;
         let is_without = is_without_password(user);
-        user.password = if is_without { Bytes::new() } else { hash(&request.hashed_password)? };
+        user.password =
+            if is_without { Bytes::new() } else { decode_password_hash(&request.hashed_password)? };
         write_user(&name, user, &mut work.batch);
         self.revision += 1;
         work.applied.tokens.push(TokenChange::Dropped(name));
@@ -302,13 +313,13 @@ impl Accounts {
     fn delete_user(
         &mut self,
         request: pb::AuthUserDeleteRequest,
-        work: &mut Work,
-    ) -> Result<(), Denied> {
+        work: &mut PendingEntry,
+    ) -> Result<(), AuthRejection> {
         let name = request.name;
         if self.is_on && name == ROOT {
-            return Err(Denied::InvalidAuthManagement);
+            return Err(AuthRejection::InvalidAuthManagement);
         }
-        self.users.remove(&name).ok_or(Denied::UserNotFound)?;
+        self.users.remove(&name).ok_or(AuthRejection::UserNotFound)?;
         work.batch.delete(AUTH, &row_key(USER, &name));
         self.revision += 1;
         work.applied.tokens.push(TokenChange::Dropped(name));
@@ -320,11 +331,11 @@ impl Accounts {
         &mut self,
         request: pb::AuthUserGrantRoleRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthRejection> {
         let pb::AuthUserGrantRoleRequest { user: name, role } = request;
-        let user = self.users.get_mut(&name).ok_or(Denied::UserNotFound)?;
+        let user = self.users.get_mut(&name).ok_or(AuthRejection::UserNotFound)?;
         if role != ROOT && !self.roles.contains_key(&role) {
-            return Err(Denied::RoleNotFound);
+            return Err(AuthRejection::RoleNotFound);
         }
         if let Err(place) = user.roles.binary_search(&role) {
             user.roles.insert(place, role);
@@ -338,13 +349,13 @@ impl Accounts {
         &mut self,
         request: &pb::AuthUserRevokeRoleRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthRejection> {
         let pb::AuthUserRevokeRoleRequest { name, role } = request;
         if self.is_on && name == ROOT && role == ROOT {
-            return Err(Denied::InvalidAuthManagement);
+            return Err(AuthRejection::InvalidAuthManagement);
         }
-        let user = self.users.get_mut(name).ok_or(Denied::UserNotFound)?;
-        let place = user.roles.binary_search(role).or(Err(Denied::RoleNotGranted))?;
+        let user = self.users.get_mut(name).ok_or(AuthRejection::UserNotFound)?;
+        let place = user.roles.binary_search(role).or(Err(AuthRejection::RoleNotGranted))?;
         user.roles.remove(place);
         write_user(name, user, batch);
         self.revision += 1;
@@ -355,13 +366,13 @@ impl Accounts {
         &mut self,
         request: pb::AuthRoleAddRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthRejection> {
         let name = request.name;
         if name.is_empty() {
-            return Err(Denied::RoleEmpty);
+            return Err(AuthRejection::RoleEmpty);
         }
         if self.roles.contains_key(&name) {
-            return Err(Denied::RoleAlreadyExists);
+            return Err(AuthRejection::RoleAlreadyExists);
         }
         let role = Role { name: name.clone().into(), key_permission: Vec::new() };
         write_role(&name, &role, batch);
@@ -374,12 +385,12 @@ impl Accounts {
         &mut self,
         request: &pb::AuthRoleDeleteRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AuthRejection> {
         let name = &request.role;
         if self.is_on && name == ROOT {
-            return Err(Denied::InvalidAuthManagement);
+            return Err(AuthRejection::InvalidAuthManagement);
         }
-        self.roles.remove(name).ok_or(Denied::RoleNotFound)?;
+        self.roles.remove(name).ok_or(AuthRejection::RoleNotFound)?;
         batch.delete(AUTH, &row_key(ROLE, name));
         for (user_name, user) in &mut self.users {
             if let Ok(place) = user.roles.binary_search(name) {
@@ -396,12 +407,12 @@ impl Accounts {
         request: pb::AuthRoleGrantPermissionRequest,
         format: u32,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
-        let given = request.perm.ok_or(Denied::PermissionNotGiven)?;
+    ) -> Result<(), AuthRejection> {
+        let given = request.perm.ok_or(AuthRejection::PermissionNotGiven)?;
         if !is_valid(&given) {
-            return Err(Denied::InvalidAuthManagement);
+            return Err(AuthRejection::InvalidAuthManagement);
         }
-        let role = self.roles.get_mut(&request.name).ok_or(Denied::RoleNotFound)?;
+        let role = self.roles.get_mut(&request.name).ok_or(AuthRejection::RoleNotFound)?;
         let all = &mut role.key_permission;
         let is_same =
             |held: &Permission| held.key == given.key && held.range_end == given.range_end;
@@ -429,13 +440,13 @@ impl Accounts {
         &mut self,
         request: &pb::AuthRoleRevokePermissionRequest,
         batch: &mut Batch,
-    ) -> Result<(), Denied> {
-        let role = self.roles.get_mut(&request.role).ok_or(Denied::RoleNotFound)?;
+    ) -> Result<(), AuthRejection> {
+        let role = self.roles.get_mut(&request.role).ok_or(AuthRejection::RoleNotFound)?;
         let before = role.key_permission.len();
         role.key_permission
             .retain(|held| held.key != request.key || held.range_end != request.range_end);
         if role.key_permission.len() == before {
-            return Err(Denied::PermissionNotGranted);
+            return Err(AuthRejection::PermissionNotGranted);
         }
         write_role(&request.role, role, batch);
         self.revision += 1;
@@ -444,9 +455,9 @@ impl Accounts {
 }
 
 /// Decodes the base64 password hash of a request. A client may have computed the hash itself.
-fn hash(hashed_password: &str) -> Result<Bytes, Denied> {
+fn decode_password_hash(hashed_password: &str) -> Result<Bytes, AuthRejection> {
     let hash = STANDARD.decode(hashed_password);
-    hash.map(Bytes::from).map_err(|_malformed| Denied::NoPasswordUser)
+    hash.map(Bytes::from).map_err(|_malformed| AuthRejection::NoPasswordUser)
 }
 
 fn is_without_password(user: &User) -> bool {

@@ -1,4 +1,5 @@
-//! [`Body`]: an encoded `KeyValue`, the value of a row of `revisions`, parsed without copying.
+//! [`KeyValueRef`]: an encoded `KeyValue`, the value of a row of `revisions`, parsed without
+//! copying.
 //!
 //! Opening a store and purging it visit every row, mostly for a few numbers only. A full decode
 //! would cost two allocations per row.
@@ -10,11 +11,11 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use kat_proto::mvccpb::KeyValue;
 
 /// The protobuf tag of the field `key` of a `KeyValue`.
-const KEY: u8 = 0x0a;
+const KEY_FIELD_TAG: u8 = 0x0a;
 
 /// The fields of an encoded `KeyValue`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Body<'a> {
+pub(super) struct KeyValueRef<'a> {
     pub(super) key: &'a [u8],
     pub(super) create_revision: i64,
     pub(super) mod_revision: i64,
@@ -23,13 +24,13 @@ pub(super) struct Body<'a> {
     pub(super) lease: i64,
 }
 
-impl<'a> Body<'a> {
+impl<'a> KeyValueRef<'a> {
     /// Parses an encoded `KeyValue`; `None` if it is malformed or has an unknown field.
-    pub(super) fn parse(mut bytes: &'a [u8]) -> Option<Body<'a>> {
-        let mut body = Body::default();
+    pub(super) fn parse(mut bytes: &'a [u8]) -> Option<KeyValueRef<'a>> {
+        let mut body = KeyValueRef::default();
         while !bytes.is_empty() {
             match varint(&mut bytes)? {
-                tag if tag == u64::from(KEY) => body.key = slice(&mut bytes)?,
+                tag if tag == u64::from(KEY_FIELD_TAG) => body.key = slice(&mut bytes)?,
                 0x10 => body.create_revision = varint(&mut bytes)?.cast_signed(),
                 0x18 => body.mod_revision = varint(&mut bytes)?.cast_signed(),
                 0x20 => body.version = varint(&mut bytes)?.cast_signed(),
@@ -43,7 +44,7 @@ impl<'a> Body<'a> {
 
     /// Appends all fields but the value.
     pub(super) fn encode_without_value(&self, out: &mut Vec<u8>) {
-        let &Body { key, create_revision, mod_revision, version, lease, .. } = self;
+        let &KeyValueRef { key, create_revision, mod_revision, version, lease, .. } = self;
         encode_key(key, out);
         KeyValue { create_revision, mod_revision, version, lease, ..KeyValue::default() }
             .encode_raw(out);
@@ -81,7 +82,7 @@ pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
 
 fn encode_key(key: &[u8], out: &mut Vec<u8>) {
     if !key.is_empty() {
-        out.push(KEY);
+        out.push(KEY_FIELD_TAG);
         encode_varint(key.len() as u64, out);
         out.extend_from_slice(key);
     }
@@ -120,7 +121,7 @@ mod tests {
             assert_eq!((&*kv.key, &*kv.value), (&b"key"[..], &b"value"[..]));
             assert!(bytes.as_ptr_range().contains(&kv.value.as_ptr()));
             assert_eq!(decode(bytes.clone()), kv);
-            let body = Body::parse(&bytes).unwrap();
+            let body = KeyValueRef::parse(&bytes).unwrap();
             assert_eq!((body.key, body.value), (&b"key"[..], &b"value"[..]));
             assert_eq!((body.create_revision, body.mod_revision), (2, i64::MAX));
             assert_eq!((body.version, body.lease), (300, lease));
@@ -131,13 +132,13 @@ mod tests {
     fn what_is_cut_off_is_no_row() {
         let bytes = encode(&mut KeyValue::default(), b"key");
         assert_eq!(bytes.len(), tombstone_len(b"key"));
-        assert_eq!(Body::parse(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(Body::parse(&[0x0a, 0xff]), None);
-        assert_eq!(Body::parse(&[0x10; 11]), None);
+        assert_eq!(KeyValueRef::parse(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(KeyValueRef::parse(&[0x0a, 0xff]), None);
+        assert_eq!(KeyValueRef::parse(&[0x10; 11]), None);
         let number = |last| [&[0x10][..], &[0xff; 9], &[last]].concat();
-        assert_eq!(Body::parse(&number(1)).unwrap().create_revision, -1);
-        assert_eq!(Body::parse(&number(2)), None);
-        assert_eq!(Body::parse(&[0x38, 1]), None);
-        assert_eq!(Body::parse(&[0xff; 12]), None);
+        assert_eq!(KeyValueRef::parse(&number(1)).unwrap().create_revision, -1);
+        assert_eq!(KeyValueRef::parse(&number(2)), None);
+        assert_eq!(KeyValueRef::parse(&[0x38, 1]), None);
+        assert_eq!(KeyValueRef::parse(&[0xff; 12]), None);
     }
 }

@@ -83,7 +83,7 @@ pub enum Reply {
 }
 
 /// The name of a request in metrics and logs, as in etcd.
-pub(super) fn operation(request: &Request) -> &'static str {
+pub(super) fn operation_name(request: &Request) -> &'static str {
     use log::accounts::Change;
     match request {
         Request::Put(_) => "Put",
@@ -121,13 +121,13 @@ pub(super) fn operation(request: &Request) -> &'static str {
 }
 
 /// The version of the entry encoding, in the first field of each entry.
-const FORMAT: u32 = 1;
+const ENTRY_FORMAT: u32 = 1;
 /// The number of the field `commands` in an entry.
 const COMMANDS_TAG: u32 = 2;
 
 /// Returns the start of an encoded entry (`kat.log.Entry`): its format, without any commands.
 pub fn begin_entry() -> Vec<u8> {
-    log::Entry { format: FORMAT, commands: Vec::new() }.encode_to_vec()
+    log::Entry { format: ENTRY_FORMAT, commands: Vec::new() }.encode_to_vec()
 }
 
 /// Appends a command to the bytes of an entry, or to an empty vector: the
@@ -170,7 +170,7 @@ struct Envelope {
 
 /// A command of which only the proposal ID is decoded.
 #[derive(Message)]
-struct Named {
+struct CommandId {
     #[prost(message, optional, tag = "1")]
     id: Option<log::ProposalId>,
 }
@@ -195,7 +195,7 @@ pub(super) fn read_entry(data: &Bytes) -> Vec<Command> {
 
 fn parse_entry(data: &Bytes) -> Result<Vec<Command>, String> {
     let entry = Envelope::decode(data.clone()).map_err(|why| why.to_string())?;
-    if entry.format != FORMAT {
+    if entry.format != ENTRY_FORMAT {
         return Err(format!("it has format {}: a newer member wrote it", entry.format));
     }
     entry.commands.into_iter().map(read_command).collect()
@@ -203,8 +203,9 @@ fn parse_entry(data: &Bytes) -> Result<Vec<Command>, String> {
 
 fn read_command(bytes: Bytes) -> Result<Command, String> {
     let Ok(command) = log::Command::decode(bytes.clone()) else {
-        let named = Named::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
-        return Ok((name(named.id), None, None));
+        let named =
+            CommandId::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
+        return Ok((proposal_id(named.id), None, None));
     };
     // Members that skipped an unknown command would diverge from the others.
     let is_known = match &command.request {
@@ -216,10 +217,10 @@ fn read_command(bytes: Bytes) -> Result<Command, String> {
     let request = request.ok_or("unknown command: a newer member wrote it")?;
     let log::Command { user, auth_revision, is_agent, .. } = command;
     let caller = Caller { user, auth_revision, is_agent };
-    Ok((name(command.id), Some((caller, request)), stamp::read(&bytes)))
+    Ok((proposal_id(command.id), Some((caller, request)), stamp::read(&bytes)))
 }
 
-fn name(id: Option<log::ProposalId>) -> ProposalId {
+fn proposal_id(id: Option<log::ProposalId>) -> ProposalId {
     let id = id.unwrap_or_default();
     ProposalId { member: MemberId(id.member), boot: id.boot, count: id.count }
 }

@@ -10,21 +10,21 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::index::key::Fate;
-use super::outcome::Purged;
+use super::index::key::PurgeDecision;
+use super::outcome::FinishedPurge;
 use super::read::hash::Hasher;
 use super::rejection::Rejection;
-use super::rows::stored::Stored;
-use super::schema::{META, REVISIONS, meta, number, revision_start};
-use super::view::Shared;
+use super::rows::stored::StoredRow;
+use super::schema::{META, REVISIONS, decode_i64, meta, revision_start};
+use super::view::SharedStore;
 use crate::engine::Batch;
 
 /// About the most rows, deleted by earlier purges, that one slice may span. The engine has to skip
 /// each deleted row until it has rewritten its files.
 const SLICE_REMOVED_MAX: u64 = 10_000;
-/// The most slice boundaries kept in `Jobs::stops`, which is in memory only. The oldest is dropped
-/// first: the engine has rewritten those files long since.
-const STOPS_MAX: usize = 1000;
+/// The most slice boundaries kept in `PurgeQueue::stops`, which is in memory only. The oldest is
+/// dropped first: the engine has rewritten those files long since.
+const SLICE_BOUNDARIES_MAX: usize = 1000;
 /// The most bytes that one slice of a purge reads, while the next entry waits. For a large, split
 /// row only the stub is read.
 const SLICE_BYTES_MAX: usize = 1 << 20;
@@ -33,24 +33,24 @@ const SLICE_BYTES_MAX: usize = 1 << 20;
 const JOBS_MAX: usize = 2;
 /// The percentage of the quota above which rows that a purge has kept are purged again, without
 /// waiting for the next compaction.
-const FULL_PERCENT: i64 = 80;
+const REPEAT_PURGE_PERCENT: i64 = 80;
 
 /// The compact revision, and the queue of compactions whose rows are still to be purged.
-pub(super) struct Jobs {
+pub(super) struct PurgeQueue {
     /// The compact revision; -1 if there was none.
     pub(super) scheduled: i64,
-    queue: VecDeque<Job>,
+    queue: VecDeque<PurgeJob>,
     /// The most rows that one slice of a purge examines.
     slice_rows_max: usize,
     /// Whether the last purge kept compacted rows for range responses that were still being sent.
     pub(super) has_leftovers: bool,
     /// Revisions at which a slice ends, because earlier purges have deleted many rows just below.
     stops: BTreeSet<i64>,
-    /// The last finished purge, until [`Jobs::take_finished`] returns it.
-    finished: Option<Purged>,
+    /// The last finished purge, until [`PurgeQueue::take_finished`] returns it.
+    finished: Option<FinishedPurge>,
 }
 
-struct Job {
+struct PurgeJob {
     to: i64,
     /// The older revisions whose rows stay for unfinished range responses; `None` until the purge
     /// begins.
@@ -65,20 +65,20 @@ struct Job {
     is_whole: bool,
 }
 
-impl Jobs {
+impl PurgeQueue {
     /// Restores the purge queue from the stored revisions, and resumes an unfinished purge.
     pub(super) fn new(
         scheduled: i64,
         finished: i64,
         has_leftovers: bool,
         slice_rows_max: usize,
-    ) -> Jobs {
+    ) -> PurgeQueue {
         let mut queue = VecDeque::new();
         if scheduled != finished {
-            queue.push_back(Job::new(finished, scheduled, false));
+            queue.push_back(PurgeJob::new(finished, scheduled, false));
         }
         let stops = BTreeSet::new();
-        Jobs { scheduled, queue, slice_rows_max, has_leftovers, stops, finished: None }
+        PurgeQueue { scheduled, queue, slice_rows_max, has_leftovers, stops, finished: None }
     }
 
     /// Compacts to revision `to`, and queues the purge. `revision` is the store's current revision.
@@ -96,32 +96,35 @@ impl Jobs {
         }
         batch.put(META, meta::SCHEDULED, &to.to_be_bytes());
         self.queue.truncate(JOBS_MAX - 1);
-        self.queue.push_back(Job::new(self.scheduled, to, self.queue.is_empty()));
+        self.queue.push_back(PurgeJob::new(self.scheduled, to, self.queue.is_empty()));
         self.scheduled = to;
         Ok(())
     }
 
     /// Repeats the last purge if it has left rows in a store that is nearly full: without writes,
     /// there is no later revision to compact. Returns whether a purge is to be done.
-    pub(super) fn maybe_repeat(&mut self, shared: &Shared) -> bool {
-        if self.has_leftovers && self.queue.is_empty() && shared.exceeds(FULL_PERCENT) {
-            self.queue.push_back(Job::new(self.scheduled, self.scheduled, false));
+    pub(super) fn maybe_repeat(&mut self, shared: &SharedStore) -> bool {
+        if self.has_leftovers
+            && self.queue.is_empty()
+            && shared.exceeds_quota_percent(REPEAT_PURGE_PERCENT)
+        {
+            self.queue.push_back(PurgeJob::new(self.scheduled, self.scheduled, false));
         }
         !self.queue.is_empty()
     }
 
     /// Purges one slice of rows. Returns whether there is more to purge.
-    pub(super) fn purge(&mut self, shared: &Arc<Shared>) -> bool {
+    pub(super) fn purge(&mut self, shared: &Arc<SharedStore>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
-            let is_space_short = shared.exceeds(50);
+            let is_space_short = shared.exceeds_quota_percent(50);
             job.listed = shared.pins.lock().begin_purge(job.to, is_space_short);
             if job.listed.is_none() {
                 return true;
             }
         }
         let (_purging, mut batch) = (shared.purging.lock(), Batch::default());
-        let is_done = job.slice(shared, self.slice_rows_max, &mut self.stops, &mut batch);
+        let is_done = job.purge_slice(shared, self.slice_rows_max, &mut self.stops, &mut batch);
         let leaves = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
         if is_done {
             batch.put(META, meta::FINISHED, &job.to.to_be_bytes());
@@ -133,7 +136,7 @@ impl Jobs {
         if is_done {
             let hashed = job.hasher.finish();
             let (revision, rows) = (job.to, job.removed);
-            self.finished = Some(Purged { revision, rows, hash: hashed.hash });
+            self.finished = Some(FinishedPurge { revision, rows, hash: hashed.hash });
             // etcd's hash would not include the rows that an earlier purge kept.
             if job.is_whole && !self.has_leftovers {
                 shared.hashes.lock().push(hashed);
@@ -153,30 +156,30 @@ impl Jobs {
     }
 
     /// Returns the compaction whose purge has finished since the previous call, if any.
-    pub(super) fn take_finished(&mut self) -> Option<Purged> {
+    pub(super) fn take_finished(&mut self) -> Option<FinishedPurge> {
         self.finished.take()
     }
 }
 
-impl Job {
-    fn new(from: i64, to: i64, is_whole: bool) -> Job {
+impl PurgeJob {
+    fn new(from: i64, to: i64, is_whole: bool) -> PurgeJob {
         let hasher = Hasher::new(from, to);
-        Job { to, listed: None, removed: 0, next: Vec::new(), hasher, is_whole }
+        PurgeJob { to, listed: None, removed: 0, next: Vec::new(), hasher, is_whole }
     }
 
     /// Purges the next slice of rows. Returns true if the purge is complete.
-    fn slice(
+    fn purge_slice(
         &mut self,
-        shared: &Shared,
+        shared: &SharedStore,
         rows_max: usize,
         stops: &mut BTreeSet<i64>,
         batch: &mut Batch,
     ) -> bool {
-        let Job { to, listed, removed, next, hasher, .. } = self;
+        let PurgeJob { to, listed, removed, next, hasher, .. } = self;
         let listed = listed.as_deref().unwrap_or_default();
         let (mut rows, mut bytes) = (0, 0);
         let from = std::mem::take(next);
-        let main = from.get(..8).and_then(number).unwrap_or(0);
+        let main = from.get(..8).and_then(decode_i64).unwrap_or(0);
         let stop = stops.range(main + 1..).next().filter(|stop| **stop <= *to).copied();
         let end = revision_start(stop.unwrap_or(*to + 1));
         let mut is_done = stop.is_none();
@@ -188,15 +191,15 @@ impl Job {
             }
             rows += 1;
             bytes += row.len();
-            let (version, row) = Stored::of(key, row);
+            let (version, row) = StoredRow::of(key, row);
             let mut state = shared.state.write();
             let fate = state.keyspace.purge(version, row.body.key, row.whole_len(), (*to, listed));
-            if fate == Fate::Goes {
+            if fate == PurgeDecision::Goes {
                 state.keyspace.split -= row.split_bytes();
             }
             drop(state);
-            hasher.row(version, &row, fate == Fate::Survives);
-            if fate == Fate::Goes {
+            hasher.row(version, &row, fate == PurgeDecision::Survives);
+            if fate == PurgeDecision::Goes {
                 *removed += 1;
                 if removed.is_multiple_of(SLICE_REMOVED_MAX) {
                     stops.insert(version.main);
@@ -208,7 +211,7 @@ impl Job {
         if !is_done && next.is_empty() {
             next.extend_from_slice(&end);
         }
-        if stops.len() > STOPS_MAX {
+        if stops.len() > SLICE_BOUNDARIES_MAX {
             stops.pop_first();
         }
         is_done

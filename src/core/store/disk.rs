@@ -14,7 +14,7 @@ use kat_proto::ids::Revision;
 
 impl State {
     fn stored_bytes(&self) -> u64 {
-        self.in_use().unsigned_abs() + self.keyspace.split.stored - self.keyspace.split.whole
+        self.bytes_in_use().unsigned_abs() + self.keyspace.split.stored - self.keyspace.split.whole
     }
 }
 
@@ -31,7 +31,7 @@ impl Reader {
     pub fn stream_bytes(&self) -> u64 {
         match SPLIT_STREAM_FORMAT <= self.format() {
             true => self.stored_bytes(),
-            false => self.shared().state.read().in_use().unsigned_abs(),
+            false => self.shared().state.read().bytes_in_use().unsigned_abs(),
         }
     }
 
@@ -41,7 +41,7 @@ impl Reader {
     pub fn fitting_into(&self, disk_bytes: u64) -> u64 {
         let shared = self.shared();
         let state = shared.state.read();
-        let bytes = u128::from(disk_bytes) * u128::from(state.in_use().unsigned_abs());
+        let bytes = u128::from(disk_bytes) * u128::from(state.bytes_in_use().unsigned_abs());
         (bytes / u128::from(state.stored_bytes())).try_into().unwrap_or(u64::MAX)
     }
 

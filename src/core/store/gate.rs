@@ -8,13 +8,13 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use super::alarm::Alarms;
-use super::auth::{Accounts, ROOT, holds};
+use super::auth::{AuthStore, ROOT, has_role};
 use super::command::{AccountChange, Caller, Request};
 use super::key_range::KeyRange;
 use super::lease::Leases;
-use super::permissions::{Access, Rights, grants};
-use super::rejection::{Denied, Rejection};
-use super::stock::{Change, Rules, intervals};
+use super::permissions::{Access, MergedPermissions, grants};
+use super::rejection::{AuthRejection, Rejection};
+use super::stock::{ReleaseChange, Rules, intervals};
 use super::view::State;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
@@ -22,8 +22,8 @@ use kat_proto::ids::LeaseId;
 use kat_proto::kat::log::LeaseExpire;
 
 /// A checker of one caller's permissions.
-pub(super) struct Check<'a> {
-    accounts: &'a Accounts,
+pub(super) struct PermissionChecker<'a> {
+    accounts: &'a AuthStore,
     leases: &'a Leases,
     caller: &'a Caller,
     rules: Rules,
@@ -32,9 +32,9 @@ pub(super) struct Check<'a> {
     lease: Cell<Option<LeaseId>>,
 }
 
-type Checked = Result<(), Denied>;
+type PermissionResult = Result<(), AuthRejection>;
 
-impl Check<'_> {
+impl PermissionChecker<'_> {
     /// Returns whether permission checks are skipped: auth is off, or the caller is the agent.
     fn is_exempt(&self) -> bool {
         !self.accounts.is_on() || self.caller.is_agent
@@ -42,7 +42,7 @@ impl Check<'_> {
 
     /// Checks the permissions for a command other than a txn. Internal commands always pass, and so
     /// do commands that the proposing member has checked.
-    fn command(&self, request: &Request) -> Checked {
+    fn command(&self, request: &Request) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
         }
@@ -52,26 +52,26 @@ impl Check<'_> {
             Request::LeaseRevoke(revoke) => self.lease(LeaseId(revoke.id), Access::Write),
             Request::Accounts(accounts) => match accounts.change {
                 Some(AccountChange::Login(_)) => Ok(()),
-                _ => self.administer(),
+                _ => self.require_root(),
             },
             _ => Ok(()),
         }
     }
 
     /// Checks that the caller has the role `root`.
-    pub(super) fn administer(&self) -> Checked {
+    pub(super) fn require_root(&self) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
         }
         if self.caller.user.is_empty() {
-            return Err(Denied::UserEmpty);
+            return Err(AuthRejection::UserEmpty);
         }
         let user = self.accounts.user(&self.caller.user)?;
-        if holds(user, ROOT) { Ok(()) } else { Err(Denied::PermissionDenied) }
+        if has_role(user, ROOT) { Ok(()) } else { Err(AuthRejection::PermissionDenied) }
     }
 
     /// Checks that the caller has `access` to all keys of a range.
-    pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Checked {
+    pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> PermissionResult {
         self.keys(|rights| {
             let range = KeyRange::new(key, range_end);
             if self.rules.is_etcd && range.is_empty() {
@@ -88,34 +88,34 @@ impl Check<'_> {
 
     /// Checks that the caller is logged in, and is root or has permissions that satisfy
     /// `are_allowed`.
-    fn keys(&self, are_allowed: impl Fn(&Rights) -> bool) -> Checked {
+    fn keys(&self, are_allowed: impl Fn(&MergedPermissions) -> bool) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
         }
         // A caller that has logged in has a nonzero auth revision.
         if self.caller.auth_revision == 0 {
-            return Err(Denied::UserEmpty);
+            return Err(AuthRejection::UserEmpty);
         }
         if self.caller.auth_revision < self.accounts.revision() {
-            return Err(Denied::AuthOldRevision);
+            return Err(AuthRejection::AuthOldRevision);
         }
         let name = &self.caller.user;
-        let user = self.accounts.user(name).or(Err(Denied::PermissionDenied))?;
-        let allow = |rights: &Rights| {
+        let user = self.accounts.user(name).or(Err(AuthRejection::PermissionDenied))?;
+        let allow = |rights: &MergedPermissions| {
             let wider = rights.with_empty_keys().filter(|_| self.rules.takes_empty_keys);
             are_allowed(wider.unwrap_or(rights))
         };
-        if holds(user, ROOT) || self.accounts.rights(name).is_some_and(allow) {
+        if has_role(user, ROOT) || self.accounts.merged_permissions(name).is_some_and(allow) {
             Ok(())
         } else {
-            Err(Denied::PermissionDenied)
+            Err(AuthRejection::PermissionDenied)
         }
     }
 
     /// Checks that the caller has `access` to all keys of a lease. A lease without keys always
     /// passes.
-    pub(super) fn lease(&self, id: LeaseId, access: Access) -> Checked {
-        if self.rules.has(Change::RootRevokes) && self.administer().is_ok() {
+    pub(super) fn lease(&self, id: LeaseId, access: Access) -> PermissionResult {
+        if self.rules.has(ReleaseChange::RootRevokes) && self.require_root().is_ok() {
             return Ok(());
         }
         match self.leases.keys(id) {
@@ -126,7 +126,7 @@ impl Check<'_> {
         }
     }
 
-    fn put(&self, put: &PutRequest) -> Checked {
+    fn put(&self, put: &PutRequest) -> PermissionResult {
         self.range(Access::Write, &put.key, &Bytes::new())?;
         // A caller that may not revoke the lease may not attach keys to it.
         let lease = Some(LeaseId(put.lease));
@@ -138,7 +138,7 @@ impl Check<'_> {
     }
 
     /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
-    pub(super) fn delete(&self, delete: &DeleteRangeRequest) -> Checked {
+    pub(super) fn delete(&self, delete: &DeleteRangeRequest) -> PermissionResult {
         self.range(Access::Write, &delete.key, &delete.range_end)?;
         if delete.prev_kv {
             self.range(Access::Read, &delete.key, &delete.range_end)?;
@@ -147,20 +147,24 @@ impl Check<'_> {
     }
 
     /// Checks the caller's permissions for the compares and both branches of a txn.
-    pub(super) fn txn(&self, txn: &TxnRequest) -> Checked {
+    pub(super) fn txn(&self, txn: &TxnRequest) -> PermissionResult {
         for compare in &txn.compare {
             self.range(Access::Read, &compare.key, &compare.range_end)?;
         }
         txn.success.iter().chain(&txn.failure).try_for_each(|op| self.op(op))
     }
 
-    fn op(&self, op: &RequestOp) -> Checked {
+    fn op(&self, op: &RequestOp) -> PermissionResult {
         match &op.request {
             Some(Op::RequestRange(range)) => self.range(Access::Read, &range.key, &range.range_end),
-            Some(Op::RequestPut(put)) if self.rules.has(Change::PutPermissions) => self.put(put),
+            Some(Op::RequestPut(put)) if self.rules.has(ReleaseChange::PutPermissions) => {
+                self.put(put)
+            }
             Some(Op::RequestPut(put)) => self.range(Access::Write, &put.key, &Bytes::new()),
             Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
-            Some(Op::RequestTxn(txn)) if self.rules.has(Change::NestedPermissions) => self.txn(txn),
+            Some(Op::RequestTxn(txn)) if self.rules.has(ReleaseChange::NestedPermissions) => {
+                self.txn(txn)
+            }
             Some(Op::RequestTxn(_)) | None => Ok(()),
         }
     }
@@ -172,25 +176,30 @@ const PUT_COST: u64 = 256;
 const LEASE_COST: u64 = 64;
 
 /// The state and the rules that decide whether a command may be applied.
-pub(super) struct Gate<'a> {
-    pub(super) accounts: &'a Accounts,
+pub(super) struct AdmissionCheck<'a> {
+    pub(super) accounts: &'a AuthStore,
     pub(super) leases: &'a Leases,
     pub(super) alarms: &'a Alarms,
     pub(super) rules: Rules,
 }
 
 impl State {
-    pub(super) fn gate(&self, rules: Rules) -> Gate<'_> {
-        Gate { accounts: &self.accounts, leases: &self.leases, alarms: &self.alarms, rules }
+    pub(super) fn gate(&self, rules: Rules) -> AdmissionCheck<'_> {
+        AdmissionCheck {
+            accounts: &self.accounts,
+            leases: &self.leases,
+            alarms: &self.alarms,
+            rules,
+        }
     }
 
     /// Returns a checker of the caller's permissions, with the rules for kat's own clients.
-    pub(super) fn check<'a>(&'a self, caller: &'a Caller) -> Check<'a> {
+    pub(super) fn permission_checker<'a>(&'a self, caller: &'a Caller) -> PermissionChecker<'a> {
         self.gate(Rules::OWN).check(caller)
     }
 }
 
-impl<'a> Gate<'a> {
+impl<'a> AdmissionCheck<'a> {
     /// Checks that a command may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
         if let Request::Txn(txn) = request {
@@ -203,7 +212,7 @@ impl<'a> Gate<'a> {
     /// Checks that a txn may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
         let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
-        self.check_alarms(caller, true, || match self.rules.has(Change::NestedPutsCost) {
+        self.check_alarms(caller, true, || match self.rules.has(ReleaseChange::NestedPutsCost) {
             true => txn_cost(txn) > 0,
             false => txn.success.iter().chain(&txn.failure).any(is_put),
         })?;
@@ -220,7 +229,7 @@ impl<'a> Gate<'a> {
             return Err(Rejection::Corrupt);
         }
         // The agent writes a few small keys, without which its node cannot lead.
-        if self.alarms.is_full() && takes_space() && !caller.is_agent {
+        if self.alarms.has_nospace() && takes_space() && !caller.is_agent {
             return Err(Rejection::NoSpace);
         }
         Ok(())
@@ -228,16 +237,16 @@ impl<'a> Gate<'a> {
 
     fn checks_auth(&self) -> bool {
         self.accounts.is_on()
-            && (self.rules.has(Change::AlarmsKeepAuth)
-                || !self.alarms.is_corrupt() && !self.alarms.is_full())
+            && (self.rules.has(ReleaseChange::AlarmsKeepAuth)
+                || !self.alarms.is_corrupt() && !self.alarms.has_nospace())
     }
 
-    fn check<'b>(&self, caller: &'b Caller) -> Check<'b>
+    fn check<'b>(&self, caller: &'b Caller) -> PermissionChecker<'b>
     where
         'a: 'b,
     {
-        let Gate { accounts, leases, rules, .. } = *self;
-        Check { accounts, leases, caller, rules, lease: Cell::new(None) }
+        let AdmissionCheck { accounts, leases, rules, .. } = *self;
+        PermissionChecker { accounts, leases, caller, rules, lease: Cell::new(None) }
     }
 }
 

@@ -9,9 +9,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::outcome::Damaged;
+use super::outcome::StoreDamage;
 use super::rejection::Rejection;
-use super::schema::{LEASES, number, pair, pair_row};
+use super::schema::{LEASES, decode_i64, decode_pair, encode_pair};
 use crate::engine::Batch;
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use kat_proto::ids::{LeaseId, Term};
@@ -21,7 +21,7 @@ pub(super) const TTL_MAX: i64 = 9_000_000_000;
 
 /// The estimated memory of a lease with its deadline, in bytes.
 const LEASE_BYTES: usize = 256;
-const ATTACHED_BYTES: usize = 64;
+const ATTACHED_KEY_OVERHEAD_BYTES: usize = 64;
 
 /// The number of low bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`]. The
 /// other bits hold the term.
@@ -84,15 +84,15 @@ impl Lease {
     }
 
     fn write(&self, id: LeaseId, batch: &mut Batch) {
-        batch.put(LEASES, &id.0.to_be_bytes(), &pair_row(self.ttl, self.remaining));
+        batch.put(LEASES, &id.0.to_be_bytes(), &encode_pair(self.ttl, self.remaining));
     }
 }
 
 impl Leases {
     /// Loads a lease from its stored row.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
-        let (Some(id), Some((ttl, remaining))) = (number(key), pair(row)) else {
-            return Err(Damaged(format!("bad row of a lease: {key:?}")));
+    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
+        let (Some(id), Some((ttl, remaining))) = (decode_i64(key), decode_pair(row)) else {
+            return Err(StoreDamage(format!("bad row of a lease: {key:?}")));
         };
         self.by_id.insert(LeaseId(id), Lease::new(ttl, remaining));
         Ok(())
@@ -130,7 +130,12 @@ impl Leases {
 
     /// Appends up to `max` of a lease's keys to `keys`, continuing after the last key in `keys`.
     /// Returns the lease's TTL, or `None` if the lease does not exist.
-    pub(super) fn read_on(&self, id: LeaseId, keys: &mut Vec<Bytes>, max: usize) -> Option<i64> {
+    pub(super) fn append_next_keys(
+        &self,
+        id: LeaseId,
+        keys: &mut Vec<Bytes>,
+        max: usize,
+    ) -> Option<i64> {
         let lease = self.by_id.get(&id)?;
         let from = keys.last().cloned().map_or(Bound::Unbounded, Bound::Excluded);
         keys.extend(lease.keys.range((from, Bound::Unbounded)).take(max).cloned());
@@ -185,7 +190,7 @@ impl Leases {
     }
 
     /// Moves a key from lease `from` to lease `to`. An ID of 0 means no lease.
-    pub(super) fn attach(&mut self, key: &[u8], from: i64, to: i64) {
+    pub(super) fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
         if from == to {
             return;
         }
@@ -193,13 +198,13 @@ impl Leases {
             && lease.keys.remove(key)
         {
             lease.key_bytes -= key.len();
-            self.attached_bytes -= ATTACHED_BYTES + key.len();
+            self.attached_bytes -= ATTACHED_KEY_OVERHEAD_BYTES + key.len();
         }
         if let Some(lease) = self.by_id.get_mut(&LeaseId(to))
             && lease.keys.insert(Bytes::copy_from_slice(key))
         {
             lease.key_bytes += key.len();
-            self.attached_bytes += ATTACHED_BYTES + key.len();
+            self.attached_bytes += ATTACHED_KEY_OVERHEAD_BYTES + key.len();
         }
     }
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 
 use super::command::Request;
-use super::outcome::{Damaged, Membership};
+use super::outcome::{Membership, StoreDamage};
 use super::rejection::Rejection;
-use super::schema::{FIRST_FORMAT, MEMBERS, META, is_origin, meta};
+use super::schema::{FIRST_FORMAT, MEMBERS, META, is_older_etcd_version, meta};
 use crate::engine::Batch;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
@@ -64,12 +64,12 @@ impl Default for Members {
 }
 
 /// The last byte of the row key of a removed member.
-const REMOVED: u8 = b'r';
+const REMOVED_KEY_SUFFIX: u8 = b'r';
 
 impl Members {
     /// Loads a member, or the ID of a removed member, from its stored row.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
-        let damaged = || Damaged(format!("bad row of a member: {key:?}"));
+    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
+        let damaged = || StoreDamage(format!("bad row of a member: {key:?}"));
         let (id, rest) = key.split_first_chunk().ok_or_else(damaged)?;
         let id = MemberId(u64::from_be_bytes(*id));
         match rest {
@@ -77,7 +77,7 @@ impl Members {
                 let member = Member::decode(row).ok().filter(|member| member.id == id.0);
                 self.by_id.insert(id, member.ok_or_else(damaged)?);
             }
-            [REMOVED] => {
+            [REMOVED_KEY_SUFFIX] => {
                 self.removed.insert(id);
             }
             _ => return Err(damaged()),
@@ -170,7 +170,7 @@ impl Members {
         if self.by_id.contains_key(&id) {
             return Err(Rejection::MemberExists);
         }
-        self.are_free(&member.peer_ur_ls, MemberId(add.replaces))?;
+        self.check_peer_urls_unused(&member.peer_ur_ls, MemberId(add.replaces))?;
         let learners = self.all().filter(|member| member.is_learner).count();
         if member.is_learner && learners as u64 >= u64::from(add.learners_max) {
             return Err(Rejection::TooManyLearners);
@@ -209,7 +209,7 @@ impl Members {
         if !self.by_id.contains_key(&id) {
             return Err(Rejection::MemberNotFound);
         }
-        self.are_free(&update.peer_urls, id)?;
+        self.check_peer_urls_unused(&update.peer_urls, id)?;
         let member = self.by_id.get_mut(&id).ok_or(Rejection::MemberNotFound)?;
         member.peer_ur_ls = update.peer_urls;
         write(member, batch);
@@ -239,7 +239,7 @@ impl Members {
     }
 
     /// Fails if a member other than `owner` has one of the peer URLs.
-    fn are_free(&self, urls: &[String], owner: MemberId) -> Result<(), Rejection> {
+    fn check_peer_urls_unused(&self, urls: &[String], owner: MemberId) -> Result<(), Rejection> {
         let mut others = self.all().filter(|member| member.id != owner.0);
         if others.any(|other| other.peer_ur_ls.iter().any(|url| urls.contains(url))) {
             return Err(Rejection::PeerUrlExists);
@@ -248,7 +248,7 @@ impl Members {
     }
 
     /// Sets the name and client URLs of a member.
-    pub(super) fn describe(
+    pub(super) fn set_attributes(
         &mut self,
         attributes: MemberAttributes,
         batch: &mut Batch,
@@ -263,12 +263,12 @@ impl Members {
 
     /// Sets the cluster version, and may raise the storage format. A request that names a format,
     /// which etcd's requests never do, finishes a migration.
-    pub(super) fn decide(&mut self, decision: ClusterVersion, batch: &mut Batch) {
+    pub(super) fn set_cluster_version(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META, meta::VERSION, version.as_bytes());
         let before = self.version.replace(version);
         if self.is_compatible && format > 0 {
-            match before.filter(|version| is_origin(version.as_bytes())) {
+            match before.filter(|version| is_older_etcd_version(version.as_bytes())) {
                 Some(origin) => batch.put(META, meta::ORIGIN, origin.as_bytes()),
                 None => batch.delete(META, meta::ORIGIN),
             }
@@ -284,7 +284,7 @@ impl Members {
     }
 
     /// Sets the target version of a downgrade. An empty target cancels the downgrade.
-    pub(super) fn put_back(&mut self, downgrade: Downgrade, batch: &mut Batch) {
+    pub(super) fn set_downgrade(&mut self, downgrade: Downgrade, batch: &mut Batch) {
         self.downgrade = Some(downgrade.target).filter(|target| !target.is_empty());
         match &self.downgrade {
             Some(target) => batch.put(META, meta::DOWNGRADE, target.as_bytes()),
@@ -307,7 +307,7 @@ pub(super) fn write(member: &Member, batch: &mut Batch) {
 
 /// Writes the row of a member that was removed.
 pub(super) fn write_removed(id: MemberId, batch: &mut Batch) {
-    batch.put(MEMBERS, &[&id.0.to_be_bytes()[..], &[REMOVED]].concat(), &[]);
+    batch.put(MEMBERS, &[&id.0.to_be_bytes()[..], &[REMOVED_KEY_SUFFIX]].concat(), &[]);
 }
 
 #[cfg(test)]

@@ -89,29 +89,29 @@ pub mod stock;
 #[cfg(test)]
 mod tests;
 
-pub use self::cost::estimate::{Estimate, Heaviest, Operation};
+pub use self::cost::estimate::{CostliestOp, Estimate, Operation};
 pub use self::cost::prices::Cost;
 pub use self::cost::weight::Weight;
 pub use self::events::{Changes, Event, History, Previous};
 pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
-pub use self::read::digest::{Digest, Mark};
+pub use self::read::digest::{Digest, ScrubMark};
 pub(crate) use self::read::digest::{has_mark, mark_request};
 pub(crate) use self::read::event_rows::EventFilter;
 pub use self::read::event_rows::EventRows;
-pub(crate) use self::read::history::Hold;
+pub(crate) use self::read::history::HistoryHold;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
-pub use self::snapshot::cut::{Cut, Postponed, WriteSnapshot};
-pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
-pub use self::snapshot::import::{ImportAs, Imported};
+pub use self::snapshot::cut::{SnapshotPostponed, UnversionedState, WriteSnapshot};
+pub use self::snapshot::examine::{KeyVersion, SnapshotContents, VisitKey, examine_snapshot};
+pub use self::snapshot::import::{ImportAs, ImportSummary};
 pub use self::snapshot::verify::verify_snapshot;
 pub use self::usage::group::{group_of, key_text, parse_key_text};
 pub use self::usage::growth::{Growth, SizeSample};
 pub use self::usage::limits::{OverQuota, QuotaState};
 pub use self::usage::listing::{Listing, LongHistory, PrefixRow};
 pub use self::usage::quotas::{PrefixQuotas, parse_size, unquoted};
-pub use self::usage::sizes::Sums;
+pub use self::usage::sizes::RangeSize;
 pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};
 pub(crate) use command::append_stamped;
@@ -121,16 +121,25 @@ pub use command::{
 pub use gate::cost;
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
-pub(crate) use open::Inspected;
+pub(crate) use open::LoadedStore;
 pub use open::rename_cluster;
 pub use outcome::{
-    Answer, Applied, Damaged, Hashed, ImportError, LeaseChange, LeaseView, Membership, Purged,
-    Reduced, Sizes, TokenChange,
+    AppliedEntry, CommandOutcome, FinishedPurge, ImportError, KvHash, LeaseChange, LeaseView,
+    Membership, ReducedAccess, Sizes, StoreDamage, TokenChange,
 };
 pub use reader::Reader;
-pub use rejection::{Denied, Rejection};
+pub use rejection::{AuthRejection, Rejection};
 #[doc(hidden)]
 pub use salvage::Losses;
 pub use schema::{ENGINE, FORMAT};
 pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT, SEGMENTS_FORMAT};
 pub use view::Pace;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    AppliedEntry as Applied, AuthRejection as Denied, CommandOutcome as Answer,
+    CostliestOp as Heaviest, FinishedPurge as Purged, ImportSummary as Imported, KvHash as Hashed,
+    RangeSize as Sums, ReducedAccess as Reduced, ScrubMark as Mark, SnapshotContents as Examined,
+    SnapshotPostponed as Postponed, StoreDamage as Damaged, UnversionedState as Cut,
+};

@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use super::alarm::Alarms;
 use super::apply::{Options, Store};
-use super::auth::Accounts;
-use super::compaction::Jobs;
+use super::auth::AuthStore;
+use super::compaction::PurgeQueue;
 use super::index::load::{Workers, load};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
-use super::outcome::Damaged;
+use super::outcome::StoreDamage;
 use super::rows::reading::WholeRows;
 use super::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, VALUES, format_number, meta, number,
-    pair, pair_row, signed,
+    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, VALUES, decode_i64, decode_pair,
+    encode_pair, format_number, meta, signed,
 };
 use super::stock::Release;
-use super::view::{Published, Shared, State};
+use super::view::{PublishedPosition, SharedStore, State};
 use crate::budget;
 use crate::engine::{Batch, Engine, Family};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
@@ -28,24 +28,24 @@ use kat_proto::ids::{ClusterId, LogIndex, Term};
 /// The revision of a new keyspace, before any write.
 pub(super) const FIRST_REVISION: i64 = 1;
 /// The compact revision of a store that was never compacted, as in etcd.
-pub(super) const NEVER: i64 = -1;
+pub(super) const NEVER_COMPACTED: i64 = -1;
 /// etcd's default quota, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
 
 /// The page size of etcd's database file, to which sizes are rounded up.
 const PAGE_BYTES: i64 = 4096;
 /// The size of an empty etcd database file.
-const EMPTY_BYTES: i64 = 5 * PAGE_BYTES;
+const EMPTY_DATABASE_BYTES: i64 = 5 * PAGE_BYTES;
 /// The bytes that each lease counts against the quota.
 const LEASE_BYTES: i64 = 64;
 
 impl State {
     /// Returns the logical bytes in use, rounded up to whole pages. The size is equal on all
     /// members that have purged the same rows.
-    pub(super) fn in_use(&self) -> i64 {
+    pub(super) fn bytes_in_use(&self) -> i64 {
         let rows = signed(self.keyspace.bytes() as u64);
         let leases = signed(self.leases.len() as u64) * LEASE_BYTES;
-        let bytes = EMPTY_BYTES + rows + leases;
+        let bytes = EMPTY_DATABASE_BYTES + rows + leases;
         (bytes + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES
     }
 }
@@ -66,7 +66,7 @@ impl Store {
 
     /// Reads the applied index from the engine of a store, without opening or checking the store.
     pub(crate) fn applied_in(engine: &dyn Engine) -> Option<LogIndex> {
-        let (applied, _) = pair(&engine.get(META, meta::APPLIED)?)?;
+        let (applied, _) = decode_pair(&engine.get(META, meta::APPLIED)?)?;
         Some(LogIndex(applied.cast_unsigned()))
     }
 
@@ -74,7 +74,7 @@ impl Store {
     pub fn found(engine: &dyn Engine, genesis: &Genesis) {
         assert!(!Store::exists(engine), "a store is founded once");
         let mut batch = Batch::default();
-        begin(genesis, FIRST_REVISION, &mut batch);
+        write_initial_rows(genesis, FIRST_REVISION, &mut batch);
         engine.write(batch);
         engine.flush();
     }
@@ -83,7 +83,7 @@ impl Store {
     ///
     /// # Errors
     /// A row is missing or invalid.
-    pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, Damaged> {
+    pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, StoreDamage> {
         Store::open_with(engine, options, |worker| worker())
     }
 
@@ -92,7 +92,7 @@ impl Store {
         engine: Arc<dyn Engine>,
         options: &Options,
         workers: Workers,
-    ) -> Result<Store, Damaged> {
+    ) -> Result<Store, StoreDamage> {
         Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
     }
 
@@ -102,15 +102,16 @@ impl Store {
         engine: &dyn Engine,
         options: &Options,
         workers: Workers,
-    ) -> Result<Inspected, Damaged> {
-        let rows = Rows(engine);
+    ) -> Result<LoadedStore, StoreDamage> {
+        let rows = RowLoader(engine);
         rows.check_format()?;
-        let (applied, term) = rows.required(meta::APPLIED, pair)?;
-        let revision = rows.required(meta::REVISION, number)?;
-        let scheduled = rows.optional(meta::SCHEDULED, number)?.unwrap_or(NEVER);
-        let finished = rows.optional(meta::FINISHED, number)?.unwrap_or(NEVER);
-        let has_leftovers = rows.optional(meta::LEFTOVERS, number)?.is_some_and(|left| left != 0);
-        let allocated = rows.optional(meta::ALLOCATED, number)?.unwrap_or(0);
+        let (applied, term) = rows.required(meta::APPLIED, decode_pair)?;
+        let revision = rows.required(meta::REVISION, decode_i64)?;
+        let scheduled = rows.optional(meta::SCHEDULED, decode_i64)?.unwrap_or(NEVER_COMPACTED);
+        let finished = rows.optional(meta::FINISHED, decode_i64)?.unwrap_or(NEVER_COMPACTED);
+        let has_leftovers =
+            rows.optional(meta::LEFTOVERS, decode_i64)?.is_some_and(|left| left != 0);
+        let allocated = rows.optional(meta::ALLOCATED, decode_i64)?.unwrap_or(0);
         let mut leases = Leases::default();
         rows.each(LEASES, |key, row| leases.load(key, row))?;
         let cache_bytes = budget::scaled(options.cache_bytes);
@@ -124,28 +125,33 @@ impl Store {
             members: rows.members()?,
             stock: Release::load(engine),
             finished,
-            published: Published { applied, revision, compacted: scheduled },
+            published: PublishedPosition { applied, revision, compacted: scheduled },
             allocated,
         };
-        state.allocated = allocated.max(state.in_use());
+        state.allocated = allocated.max(state.bytes_in_use());
         let quota = if options.quota_bytes == 0 { QUOTA_DEFAULT } else { options.quota_bytes };
-        let jobs = Jobs::new(scheduled, finished, has_leftovers, options.compaction_rows.max(1));
-        Ok(Inspected { position: (applied, Term(term.cast_unsigned())), state, quota, jobs })
+        let jobs =
+            PurgeQueue::new(scheduled, finished, has_leftovers, options.compaction_rows.max(1));
+        Ok(LoadedStore { position: (applied, Term(term.cast_unsigned())), state, quota, jobs })
     }
 }
 
 /// The loaded and checked in-memory state of a store, not yet attached to an engine.
-pub(crate) struct Inspected {
+pub(crate) struct LoadedStore {
     /// The index and term of the last applied entry.
     pub(crate) position: (LogIndex, Term),
     state: State,
     quota: i64,
-    jobs: Jobs,
+    jobs: PurgeQueue,
 }
 
-impl Inspected {
+impl LoadedStore {
     /// Verifies the values of the split rows, unless they total more than `bytes_max`.
-    pub(crate) fn check_values(&self, engine: &dyn Engine, bytes_max: u64) -> Result<(), Damaged> {
+    pub(crate) fn check_values(
+        &self,
+        engine: &dyn Engine,
+        bytes_max: u64,
+    ) -> Result<(), StoreDamage> {
         if bytes_max == u64::MAX {
             // Scan deleted values too: no stub leads there, but their damage fails a rewrite.
             engine.scan_long(VALUES, &[], None, &mut |_, _| ControlFlow::Continue(()));
@@ -158,7 +164,7 @@ impl Inspected {
 
     /// Creates the store. `engine` must hold the rows that were inspected.
     pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
-        Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)
+        Store::new(Arc::new(SharedStore::new(engine, self.quota, self.state)), self.jobs)
     }
 }
 
@@ -171,10 +177,10 @@ pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) {
 }
 
 /// Writes the rows that every store needs: format, cluster ID, applied index, revision and members.
-pub(super) fn begin(genesis: &Genesis, revision: i64, batch: &mut Batch) {
+pub(super) fn write_initial_rows(genesis: &Genesis, revision: i64, batch: &mut Batch) {
     batch.put(META, meta::FORMAT, &FIRST_FORMAT.to_be_bytes());
     batch.put(META, meta::CLUSTER, &genesis.cluster.0.to_be_bytes());
-    let place = pair_row(genesis.index.0.cast_signed(), genesis.term.0.cast_signed());
+    let place = encode_pair(genesis.index.0.cast_signed(), genesis.term.0.cast_signed());
     batch.put(META, meta::APPLIED, &place);
     batch.put(META, meta::REVISION, &revision.to_be_bytes());
     for member in &genesis.members {
@@ -183,30 +189,34 @@ pub(super) fn begin(genesis: &Genesis, revision: i64, batch: &mut Batch) {
 }
 
 /// A loader of the metadata, alarm, auth and member rows in an engine.
-struct Rows<'a>(&'a dyn Engine);
+struct RowLoader<'a>(&'a dyn Engine);
 
-impl Rows<'_> {
-    fn check_format(&self) -> Result<(), Damaged> {
+impl RowLoader<'_> {
+    fn check_format(&self) -> Result<(), StoreDamage> {
         let format = self.required(meta::FORMAT, format_number)?;
         if (FIRST_FORMAT..=FORMAT).contains(&format) {
             return Ok(());
         }
-        Err(Damaged(format!("format {format} is not supported")))
+        Err(StoreDamage(format!("format {format} is not supported")))
     }
 
     fn optional<T>(
         &self,
         name: &[u8],
         read: impl Fn(&[u8]) -> Option<T>,
-    ) -> Result<Option<T>, Damaged> {
+    ) -> Result<Option<T>, StoreDamage> {
         let Some(row) = self.0.get(META, name) else { return Ok(None) };
         let value = read(&row);
-        let bad = || Damaged(format!("bad row {:?}", String::from_utf8_lossy(name)));
+        let bad = || StoreDamage(format!("bad row {:?}", String::from_utf8_lossy(name)));
         value.ok_or_else(bad).map(Some)
     }
 
-    fn required<T>(&self, name: &[u8], read: impl Fn(&[u8]) -> Option<T>) -> Result<T, Damaged> {
-        let gone = || Damaged(format!("no row {:?}", String::from_utf8_lossy(name)));
+    fn required<T>(
+        &self,
+        name: &[u8],
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<T, StoreDamage> {
+        let gone = || StoreDamage(format!("no row {:?}", String::from_utf8_lossy(name)));
         self.optional(name, read)?.ok_or_else(gone)
     }
 
@@ -214,8 +224,8 @@ impl Rows<'_> {
     fn each(
         &self,
         family: Family,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Damaged>,
-    ) -> Result<(), Damaged> {
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StoreDamage>,
+    ) -> Result<(), StoreDamage> {
         let mut outcome = Ok(());
         self.0.scan(family, &[], None, &mut |key, row| {
             outcome = visit(key, row);
@@ -224,20 +234,20 @@ impl Rows<'_> {
         outcome
     }
 
-    fn alarms(&self) -> Result<Alarms, Damaged> {
+    fn alarms(&self) -> Result<Alarms, StoreDamage> {
         let mut alarms = Alarms::default();
         self.each(ALARMS, |key, _| alarms.load(key))?;
         Ok(alarms)
     }
 
-    fn accounts(&self) -> Result<Accounts, Damaged> {
-        let mut accounts = Accounts::default();
+    fn accounts(&self) -> Result<AuthStore, StoreDamage> {
+        let mut accounts = AuthStore::default();
         self.each(AUTH, |key, row| accounts.load(key, row))?;
-        accounts.refresh();
+        accounts.rebuild_permissions();
         Ok(accounts)
     }
 
-    fn members(&self) -> Result<Members, Damaged> {
+    fn members(&self) -> Result<Members, StoreDamage> {
         let mut members = Members::default();
         self.each(MEMBERS, |key, row| members.load(key, row))?;
         if let Some(version) = self.0.get(META, meta::VERSION) {

@@ -13,11 +13,11 @@ use super::rejection::Rejection;
 use kat_proto::ids::{LeaseId, MemberId, ProposalId};
 
 /// The number of compaction hashes that are kept, as in etcd.
-const KEPT_MAX: usize = 10;
+const COMPACTION_HASHES_MAX: usize = 10;
 
 /// The outcome of one command.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct CommandOutcome {
     /// The ID of the proposal that carried the command.
     pub id: ProposalId,
     /// etcd's name for the request's type, such as `Put`, for metrics and logs.
@@ -39,9 +39,9 @@ pub enum LeaseChange {
 
 /// The results and effects of one applied entry.
 #[derive(Clone, Debug, Default)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// The outcome of each command, in the order of the entry.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<CommandOutcome>,
     /// Changes of keys, for the watchers, ascending.
     pub changes: Vec<Changes>,
     /// Changes of leases, for the lessor.
@@ -49,7 +49,7 @@ pub struct Applied {
     /// Changes of the tokens of users.
     pub tokens: Vec<TokenChange>,
     /// The users who may have lost read access, and whose watchers must be checked again.
-    pub reduced: Vec<Reduced>,
+    pub reduced: Vec<ReducedAccess>,
     /// Whether a compaction took effect, so that there are rows to purge.
     pub compacted: bool,
     /// Whether alarms changed.
@@ -78,7 +78,7 @@ pub enum TokenChange {
 
 /// The users whose read access an entry may have reduced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reduced {
+pub enum ReducedAccess {
     /// The named user may have lost read access.
     Of(String),
     /// Any user may have lost read access, and so may clients that have not logged in.
@@ -97,14 +97,14 @@ pub struct Membership {
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("store: {0}")]
-pub struct Damaged(pub String);
+pub struct StoreDamage(pub String);
 
 /// The reason why a snapshot cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The file is damaged, or is not a snapshot.
     #[error(transparent)]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] StoreDamage),
     /// A newer version of kat wrote the snapshot. The field is that version.
     #[error("kat {0} wrote the snapshot")]
     Newer(String),
@@ -112,7 +112,7 @@ pub enum ImportError {
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hashed {
+pub struct KvHash {
     /// CRC-32C as etcd computes it.
     pub hash: u32,
     /// The compact revision when the hash was computed; -1 if the store was never compacted.
@@ -143,7 +143,7 @@ pub struct Sizes {
 
 /// A compaction whose rows have been removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Purged {
+pub struct FinishedPurge {
     /// The compact revision.
     pub revision: i64,
     /// The number of rows that the purge deleted.
@@ -154,24 +154,24 @@ pub struct Purged {
 
 /// The HashKV results of the most recent compactions. The oldest result is evicted first.
 #[derive(Default)]
-pub(super) struct Kept(VecDeque<Hashed>);
+pub(super) struct CompactionHashes(VecDeque<KvHash>);
 
-impl Kept {
+impl CompactionHashes {
     /// Adds a compaction's hash, and evicts the oldest hash if there are too many.
-    pub(super) fn push(&mut self, hashed: Hashed) {
+    pub(super) fn push(&mut self, hashed: KvHash) {
         self.0.push_back(hashed);
-        if self.0.len() > KEPT_MAX {
+        if self.0.len() > COMPACTION_HASHES_MAX {
             self.0.pop_front();
         }
     }
 
     /// Returns all kept hashes, the oldest first.
-    pub(super) fn all(&self) -> Vec<Hashed> {
+    pub(super) fn all(&self) -> Vec<KvHash> {
         self.0.iter().copied().collect()
     }
 
     /// Returns the hash of the compaction at `revision`, if it is still kept.
-    pub(super) fn get(&self, revision: i64) -> Option<Hashed> {
+    pub(super) fn get(&self, revision: i64) -> Option<KvHash> {
         self.0.iter().find(|hashed| hashed.revision == revision).copied()
     }
 }

@@ -38,39 +38,43 @@ pub(super) fn grants(permission: &Permission, access: Access) -> bool {
 
 /// The key ranges that a user may read and write, merged from all its roles.
 #[derive(Default)]
-pub(super) struct Rights {
-    read: Cover,
-    write: Cover,
+pub(super) struct MergedPermissions {
+    read: KeyRangeSet,
+    write: KeyRangeSet,
     /// The ranges including the permissions whose key is empty, if the user has any.
-    with_empty_keys: Option<Box<Rights>>,
+    with_empty_keys: Option<Box<MergedPermissions>>,
 }
 
-impl Rights {
+impl MergedPermissions {
     /// Merges permissions into one set of readable ranges and one set of writable ranges.
-    pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Rights {
+    pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> MergedPermissions {
         let all: Vec<_> = permissions.collect();
         let valid: Vec<_> = all.iter().copied().filter(|permission| is_valid(permission)).collect();
         let has_empty_key = all.iter().any(|permission| permission.key.is_empty());
-        let with_empty_keys = has_empty_key.then(|| Box::new(Rights::merge(&all)));
-        Rights { with_empty_keys, ..Rights::merge(&valid) }
+        let with_empty_keys = has_empty_key.then(|| Box::new(MergedPermissions::merge(&all)));
+        MergedPermissions { with_empty_keys, ..MergedPermissions::merge(&valid) }
     }
 
-    fn merge(permissions: &[&Permission]) -> Rights {
+    fn merge(permissions: &[&Permission]) -> MergedPermissions {
         let cover = |access| {
             let granted = permissions.iter().filter(|permission| grants(permission, access));
-            Cover::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
+            KeyRangeSet::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
         };
-        Rights { read: cover(Access::Read), write: cover(Access::Write), with_empty_keys: None }
+        MergedPermissions {
+            read: cover(Access::Read),
+            write: cover(Access::Write),
+            with_empty_keys: None,
+        }
     }
 
     /// Returns the user's ranges as kat 0.2.0 computes them, if they differ. That release treats an
     /// empty key as the smallest key.
-    pub(super) fn with_empty_keys(&self) -> Option<&Rights> {
+    pub(super) fn with_empty_keys(&self) -> Option<&MergedPermissions> {
         self.with_empty_keys.as_deref()
     }
 
     /// Returns the keys to which the user has `access`.
-    pub(super) fn of_access(&self, access: Access) -> &Cover {
+    pub(super) fn of_access(&self, access: Access) -> &KeyRangeSet {
         match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
@@ -80,10 +84,10 @@ impl Rights {
 
 /// A set of keys, as sorted ranges of which no two overlap or touch.
 #[derive(Default)]
-pub(super) struct Cover(Vec<KeyRange>);
+pub(super) struct KeyRangeSet(Vec<KeyRange>);
 
-impl Cover {
-    fn of(mut ranges: Vec<KeyRange>) -> Cover {
+impl KeyRangeSet {
+    fn of(mut ranges: Vec<KeyRange>) -> KeyRangeSet {
         ranges.sort();
         let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
         for range in ranges {
@@ -101,7 +105,7 @@ impl Cover {
                 _ => merged.push(range),
             }
         }
-        Cover(merged)
+        KeyRangeSet(merged)
     }
 
     /// Returns the range that contains `key`, if any.
@@ -139,8 +143,8 @@ mod tests {
         KeyRange::new(&key.into(), &end.into())
     }
 
-    fn cover(ranges: &[(&'static str, &'static str)]) -> Cover {
-        Cover::of(ranges.iter().map(|(key, end)| range(key, end)).collect())
+    fn cover(ranges: &[(&'static str, &'static str)]) -> KeyRangeSet {
+        KeyRangeSet::of(ranges.iter().map(|(key, end)| range(key, end)).collect())
     }
 
     #[test]
@@ -181,6 +185,6 @@ mod tests {
     fn an_empty_range_is_covered_only_where_it_lies() {
         let cover = cover(&[("a", "c")]);
         assert!(!cover.holds(&range("z", "b")) && cover.holds(&range("b", "b")));
-        assert!(!Cover::default().holds(&range("a", "")));
+        assert!(!KeyRangeSet::default().holds(&range("a", "")));
     }
 }

@@ -13,7 +13,7 @@ use super::events::History;
 use super::gate;
 use super::index::keyspace::SLICE_KEYS_MAX;
 use super::key_range::KeyRange;
-use super::outcome::{Hashed, LeaseView, Membership, Sizes};
+use super::outcome::{KvHash, LeaseView, Membership, Sizes};
 use super::permissions::Access;
 use super::read::range;
 use super::read::range_rows::RangeRows;
@@ -22,8 +22,8 @@ use super::read::{hash, history};
 use super::rejection::Rejection;
 use super::schema::signed;
 use super::snapshot::export;
-use super::txn::Decided;
-use super::view::{Current, Pace, Shared, View};
+use super::txn::EvaluatedTxn;
+use super::view::{CurrentStore, Pace, SharedStore, View};
 use kat_proto::authpb::Permission;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId, Revision};
@@ -35,19 +35,19 @@ use kat_proto::mvccpb::KeyValue;
 /// - Leases, alarms and members may already reflect the next entry.
 #[derive(Clone)]
 pub struct Reader {
-    current: Arc<Current>,
+    current: Arc<CurrentStore>,
     /// The callback that long reads call between slices, to learn whether to continue.
     pace: Option<Arc<Pace>>,
 }
 
 impl Reader {
     /// Creates a reader of the store that `current` points to.
-    pub(super) fn new(current: Arc<Current>) -> Reader {
+    pub(super) fn new(current: Arc<CurrentStore>) -> Reader {
         Reader { current, pace: None }
     }
 
     /// Returns the current store's shared state. A snapshot may replace the store at any time.
-    pub(super) fn shared(&self) -> Guard<Arc<Shared>> {
+    pub(super) fn shared(&self) -> Guard<Arc<SharedStore>> {
         self.current.load()
     }
 
@@ -64,7 +64,7 @@ impl Reader {
     }
 
     /// Returns the applier's progress counter, which advances even within one long entry.
-    pub(crate) fn steps(&self) -> u64 {
+    pub(crate) fn apply_progress(&self) -> u64 {
         self.shared().steps.load(Ordering::Relaxed)
     }
 
@@ -89,15 +89,15 @@ impl Reader {
     /// # Errors
     /// A revision that is compacted, or in the future.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Rejection> {
-        if range::is_plain(request) {
-            return Ok(self.plain(request));
+        if range::is_single_get(request) {
+            return Ok(self.get_newest(request));
         }
         let view = self.view(request.revision)?;
-        range::answer(view.source(), request, view.published.revision)
+        range::run_range(view.source(), request, view.published.revision)
     }
 
     /// Reads the newest version of one key: the fast path for the most common request.
-    fn plain(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
+    fn get_newest(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
         let shared = self.shared();
         let state = shared.state.read();
         let published = state.published;
@@ -117,7 +117,7 @@ impl Reader {
         let body = source.body(pick);
         // Cache the row, but only if that needs no wait for the lock.
         if let Some(mut state) = shared.state.try_write() {
-            state.keyspace.remember(&request.key, version, &body);
+            state.keyspace.cache_row(&request.key, version, &body);
         }
         range::single(Some(body), request, revision)
     }
@@ -151,7 +151,7 @@ impl Reader {
     /// Returns whether a range can be read while it is sent, including a range with `keys_only`.
     #[doc(hidden)]
     pub fn has_listing(&self, request: &pb::RangeRequest) -> bool {
-        range::is_natural(request) && !request.count_only
+        range::is_key_ordered(request) && !request.count_only
     }
 
     /// Measures the response to a range for which `has_listing` is true, and returns a reader that
@@ -186,7 +186,7 @@ impl Reader {
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Rejection> {
         let view = self.view(0)?;
         let revision = view.published.revision;
-        let decided = Decided::new(view.source(), request)?;
+        let decided = EvaluatedTxn::new(view.source(), request)?;
         decided.check(view.source(), view.published)?;
         let response = decided.read(view.source(), revision, &mut 0)?;
         Ok(pb::TxnResponse { header: range::header(revision), ..response })
@@ -196,12 +196,12 @@ impl Reader {
     ///
     /// # Errors
     /// A revision that is compacted, or in the future.
-    pub fn hash_kv(&self, revision: i64) -> Result<Hashed, Rejection> {
+    pub fn hash_kv(&self, revision: i64) -> Result<KvHash, Rejection> {
         hash::hash_kv(&self.shared(), revision, self.pace())
     }
 
     /// Returns the HashKV results of the most recent compactions, the oldest first.
-    pub fn compaction_hashes(&self) -> Vec<Hashed> {
+    pub fn compaction_hashes(&self) -> Vec<KvHash> {
         self.shared().hashes.lock().all()
     }
 
@@ -275,7 +275,7 @@ impl Reader {
             let before = keys.len();
             // Reserve before taking the lock, because growing may copy the whole vector.
             keys.reserve(SLICE_KEYS_MAX);
-            let ttl = shared.state.read().leases.read_on(id, &mut keys, SLICE_KEYS_MAX)?;
+            let ttl = shared.state.read().leases.append_next_keys(id, &mut keys, SLICE_KEYS_MAX)?;
             if keys.len() - before < SLICE_KEYS_MAX || !(self.pace())() {
                 return Some(LeaseView { ttl, keys });
             }
@@ -289,7 +289,7 @@ impl Reader {
 
     /// Returns the smallest and largest key whose events were dropped to save memory, in the last
     /// entry that dropped any. That happens when a lease with very many keys ends.
-    pub(crate) fn eventless(&self) -> Option<(Bytes, Bytes)> {
+    pub(crate) fn dropped_events_range(&self) -> Option<(Bytes, Bytes)> {
         self.shared().eventless.lock().clone()
     }
 
@@ -427,7 +427,7 @@ impl Reader {
     /// # Errors
     /// The caller lacks the role `root`, or has to log in.
     pub fn may_administer(&self, caller: &Caller) -> Result<(), Rejection> {
-        Ok(self.shared().state.read().check(caller).administer()?)
+        Ok(self.shared().state.read().permission_checker(caller).require_root()?)
     }
 
     /// Checks that the caller may read a range.
@@ -435,7 +435,7 @@ impl Reader {
     /// # Errors
     /// The caller lacks the permission, or has to log in again.
     pub fn may_read(&self, caller: &Caller, key: &Bytes, end: &Bytes) -> Result<(), Rejection> {
-        Ok(self.shared().state.read().check(caller).range(Access::Read, key, end)?)
+        Ok(self.shared().state.read().permission_checker(caller).range(Access::Read, key, end)?)
     }
 
     /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
@@ -447,7 +447,7 @@ impl Reader {
         caller: &Caller,
         deletion: &pb::DeleteRangeRequest,
     ) -> Result<(), Rejection> {
-        Ok(self.shared().state.read().check(caller).delete(deletion)?)
+        Ok(self.shared().state.read().permission_checker(caller).delete(deletion)?)
     }
 
     /// Checks the caller's permissions for the compares and both branches of a txn.
@@ -455,7 +455,7 @@ impl Reader {
     /// # Errors
     /// The caller lacks a permission, or has to log in again.
     pub fn may_txn(&self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), Rejection> {
-        Ok(self.shared().state.read().check(caller).txn(txn)?)
+        Ok(self.shared().state.read().permission_checker(caller).txn(txn)?)
     }
 
     /// Checks that the caller has `access` to all keys of a lease.
@@ -463,7 +463,7 @@ impl Reader {
     /// # Errors
     /// The caller lacks a permission, or has to log in again.
     pub fn may_use(&self, caller: &Caller, id: LeaseId, access: Access) -> Result<(), Rejection> {
-        Ok(self.shared().state.read().check(caller).lease(id, access)?)
+        Ok(self.shared().state.read().permission_checker(caller).lease(id, access)?)
     }
 
     /// Returns the events of a range from revision `from` on, up to about `bytes_max` bytes. One
@@ -493,8 +493,8 @@ impl Reader {
 
     /// Keeps the history from revision `first` on readable, even after a purge. Only the applier
     /// may call this, because only the applier knows how far a purge has come.
-    pub(crate) fn hold(&self, first: i64) -> Option<history::Hold> {
-        history::Hold::new(&self.shared(), first)
+    pub(crate) fn hold_history(&self, first: i64) -> Option<history::HistoryHold> {
+        history::HistoryHold::new(&self.shared(), first)
     }
 
     /// Returns a key's version just before `revision`; `None` if the key did not exist then, or if
@@ -530,8 +530,8 @@ impl Reader {
         let shared = self.shared();
         let state = shared.state.read();
         Sizes {
-            total: state.allocated.max(state.in_use()),
-            in_use: state.in_use(),
+            total: state.allocated.max(state.bytes_in_use()),
+            in_use: state.bytes_in_use(),
             quota: shared.quota.load(Ordering::Relaxed),
         }
     }

@@ -57,7 +57,7 @@ pub enum Rejection {
     OutcomeUnknown,
     /// An authentication or permission check has failed, or a user or role change is invalid.
     #[error(transparent)]
-    Denied(#[from] Denied),
+    Denied(#[from] AuthRejection),
     /// The command is invalid. The proposing member checks its commands, so a client gets this
     /// error only during a migration, for a request that etcd's log entries cannot express.
     #[error("malformed request")]
@@ -66,7 +66,7 @@ pub enum Rejection {
 
 /// A rejection that concerns users, roles or permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
+pub enum AuthRejection {
     /// Authentication is off, so no user can log in.
     #[error("authentication is not enabled")]
     AuthNotEnabled,

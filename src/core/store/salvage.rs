@@ -15,11 +15,11 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::apply::Store;
-use super::body::{Body, decode};
+use super::body::{KeyValueRef, decode};
 use super::command::{Request, read_entry};
 use super::key_range::KeyRange;
 use super::reader::Reader;
-use super::rows::stored::{Stored, is_stub, unpack};
+use super::rows::stored::{StoredRow, is_stub, unpack};
 use super::schema::{ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, VALUES, Version};
 use super::stock::is_etcd_entry;
 use crate::engine::{Batch, Engine, Family, tolerate};
@@ -32,7 +32,7 @@ use kat_proto::mvccpb::KeyValue;
 const PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd3";
 /// A row position after all rows. A position is the main revision and the sub-revision, as one
 /// number.
-const END: u128 = 1 << 127;
+const END_POSITION: u128 = 1 << 127;
 
 /// The rows that a salvage has not copied.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl Losses {
             });
         }
         let (mut losses, mut next) = (Losses::default(), 0);
-        while next < END {
+        while next < END_POSITION {
             let scanned = tolerate(|| {
                 from.scan(REVISIONS, &next.to_be_bytes(), None, &mut |key, row| {
                     losses.copy_row((from, to), key, row);
@@ -80,10 +80,10 @@ impl Losses {
 
     fn copy_row(&mut self, (from, to): (&dyn Engine, &dyn Engine), key: &[u8], row: &[u8]) {
         if is_stub(row) {
-            let (_, stub) = Stored::of(key, row);
+            let (_, stub) = StoredRow::of(key, row);
             let value = tolerate(|| from.get(VALUES, key)).ok().flatten();
             let value = value.filter(|it| stub.unpack(it.clone()).is_some());
-            let Some(value) = value else { return self.lose(to, key, row) };
+            let Some(value) = value else { return self.write_placeholder(to, key, row) };
             put(to, VALUES, key, &value);
         }
         put(to, REVISIONS, key, row);
@@ -95,7 +95,9 @@ impl Losses {
         let mut visit = |key: &[u8], unverified: &[u8]| {
             match tolerate(|| from.get(REVISIONS, key)) {
                 Ok(Some(row)) => self.copy_row((from, to), key, &row),
-                Err(_) if (start..end).contains(&position(key)) => self.lose(to, key, unverified),
+                Err(_) if (start..end).contains(&position(key)) => {
+                    self.write_placeholder(to, key, unverified);
+                }
                 Ok(None) | Err(_) => {}
             }
             Continue(())
@@ -106,8 +108,10 @@ impl Losses {
         to.flush();
     }
 
-    fn lose(&mut self, to: &dyn Engine, key: &[u8], row: &[u8]) {
-        let (Some(version), Some(row)) = (Version::parse(key), Stored::parse(row)) else { return };
+    fn write_placeholder(&mut self, to: &dyn Engine, key: &[u8], row: &[u8]) {
+        let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
+            return;
+        };
         // An unverified row that contradicts its revision does not name a key reliably.
         if !row.body.key.is_empty() && (version.deleted || row.body.mod_revision == version.main) {
             let mut copy = decode(without_value(&row.body).into());
@@ -132,7 +136,8 @@ impl Losses {
         } else {
             let requests = Vec::from_iter(read_entry(data).into_iter().filter_map(|it| it.1));
             keys.any(|key| {
-                let reads = |it: &Request| matches!(it, Request::Txn(txn) if compares(txn, key));
+                let reads =
+                    |it: &Request| matches!(it, Request::Txn(txn) if compares_value_of(txn, key));
                 requests.iter().any(|it| reads(&it.1)) && is_lost(key)
             })
         };
@@ -148,11 +153,11 @@ impl Losses {
         // A put with `ignore_value` has copied the placeholder.
         engine.scan(REVISIONS, &[], None, &mut |at, row| {
             let is_affected = |key: &[u8]| self.rows.iter().any(|it| it.1 == key);
-            let (version, stored) = Stored::of(at, row);
+            let (version, stored) = StoredRow::of(at, row);
             let whole = (is_stub(row) && is_affected(stored.body.key))
                 .then(|| engine.get(VALUES, at).and_then(unpack));
             let whole = whole.flatten();
-            if Body::parse(whole.as_deref().unwrap_or(row))
+            if KeyValueRef::parse(whole.as_deref().unwrap_or(row))
                 .is_some_and(|it| it.value == PLACEHOLDER)
             {
                 rows.push((version, stored.body.key.to_vec()));
@@ -163,7 +168,7 @@ impl Losses {
             batch.delete(REVISIONS, &version.key());
             batch.delete(VALUES, &version.key());
             if state.keyspace.get(key).is_some_and(|index| index.latest() == *version) {
-                let tombstone = without_value(&Body { key, ..Body::default() });
+                let tombstone = without_value(&KeyValueRef { key, ..KeyValueRef::default() });
                 batch.put(REVISIONS, &Version { deleted: true, ..*version }.key(), &tombstone);
                 keys.push(key.clone());
             }
@@ -176,27 +181,29 @@ impl Losses {
 }
 
 /// Returns whether a txn, or a txn nested in it, compares the value of `key`.
-fn compares(txn: &pb::TxnRequest, key: &[u8]) -> bool {
+fn compares_value_of(txn: &pb::TxnRequest, key: &[u8]) -> bool {
     let reads = |it: &pb::Compare| {
         it.target == i32::from(CompareTarget::Value)
             && KeyRange::new(&it.key, &it.range_end).holds(key)
     };
     let mut nested = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
     txn.compare.iter().any(reads)
-        || nested.any(|op| matches!(op, request_op::Request::RequestTxn(txn) if compares(txn, key)))
+        || nested.any(
+            |op| matches!(op, request_op::Request::RequestTxn(txn) if compares_value_of(txn, key)),
+        )
 }
 
-/// Returns a position after `failed` at which a scan can begin, or [`END`].
+/// Returns a position after `failed` at which a scan can begin, or [`END_POSITION`].
 fn next_readable(engine: &dyn Engine, mut failed: u128) -> u128 {
     let is_readable = |at: u128| {
         let seek = || engine.scan(REVISIONS, &at.to_be_bytes(), None, &mut |_, _| Break(()));
-        at == END || tolerate(seek).is_ok()
+        at == END_POSITION || tolerate(seek).is_ok()
     };
     // Small steps come first: a large one could pass intact blocks, and end in a damaged one.
     let (mut step, mut readable) = (1, failed + 1);
     while !is_readable(readable) {
         step *= 2;
-        (failed, readable) = (readable, END.min(readable + step));
+        (failed, readable) = (readable, END_POSITION.min(readable + step));
     }
     while failed + 1 < readable {
         let middle = failed.midpoint(readable);
@@ -206,10 +213,10 @@ fn next_readable(engine: &dyn Engine, mut failed: u128) -> u128 {
 }
 
 fn position(key: &[u8]) -> u128 {
-    key.first_chunk().map_or(END, |bytes| u128::from_be_bytes(*bytes))
+    key.first_chunk().map_or(END_POSITION, |bytes| u128::from_be_bytes(*bytes))
 }
 
-fn without_value(body: &Body<'_>) -> Vec<u8> {
+fn without_value(body: &KeyValueRef<'_>) -> Vec<u8> {
     let mut row = Vec::new();
     body.encode_without_value(&mut row);
     row

@@ -124,7 +124,7 @@ pub(super) struct Version {
 
 /// The overhead of a row of [`REVISIONS`] beyond its encoded `KeyValue`, in bytes. The number is
 /// that of etcd's file, and about right for kat's.
-pub(super) const ROW_BYTES: usize = 33;
+pub(super) const ROW_OVERHEAD_BYTES: usize = 33;
 
 /// The last byte of the row key of a deletion.
 const TOMBSTONE: u8 = b't';
@@ -160,8 +160,8 @@ impl Version {
             [TOMBSTONE] => true,
             _ => return None,
         };
-        let sub = u32::try_from(number(&key[8..16])?).ok()?;
-        Some(Version { main: number(&key[..8])?, sub, deleted })
+        let sub = u32::try_from(decode_i64(&key[8..16])?).ok()?;
+        Some(Version { main: decode_i64(&key[..8])?, sub, deleted })
     }
 }
 
@@ -173,7 +173,7 @@ pub(super) fn revision_start(main: i64) -> [u8; 16] {
 }
 
 /// Decodes a big-endian number; `None` unless there are exactly eight bytes.
-pub(super) fn number(bytes: &[u8]) -> Option<i64> {
+pub(super) fn decode_i64(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.try_into().ok()?))
 }
 
@@ -183,17 +183,17 @@ pub(super) fn format_number(row: &[u8]) -> Option<u32> {
 }
 
 /// Returns whether a cluster version is 3.4, 3.5 or 3.6, which the row `origin` can record.
-pub(super) fn is_origin(version: &[u8]) -> bool {
+pub(super) fn is_older_etcd_version(version: &[u8]) -> bool {
     matches!(version, [b'3', b'.', b'4'..=b'6', b'.', ..])
 }
 
 /// Decodes two big-endian numbers of eight bytes each.
-pub(super) fn pair(bytes: &[u8]) -> Option<(i64, i64)> {
-    Some((number(bytes.get(..8)?)?, number(&bytes[8..])?))
+pub(super) fn decode_pair(bytes: &[u8]) -> Option<(i64, i64)> {
+    Some((decode_i64(bytes.get(..8)?)?, decode_i64(&bytes[8..])?))
 }
 
 /// Encodes two numbers as a row, big-endian.
-pub(super) fn pair_row(first: i64, second: i64) -> [u8; 16] {
+pub(super) fn encode_pair(first: i64, second: i64) -> [u8; 16] {
     let mut row = [0; 16];
     row[..8].copy_from_slice(&first.to_be_bytes());
     row[8..].copy_from_slice(&second.to_be_bytes());

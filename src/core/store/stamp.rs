@@ -12,11 +12,11 @@ use kat_proto::kat::log::Stamp;
 
 /// The first byte of a command that has a stamp. The stamp is encoded first, so one comparison
 /// detects a command without a stamp.
-const FIRST_BYTE: u8 = 5 << 3;
+const STAMP_TAG: u8 = 5 << 3;
 
 /// Returns the stamp of an encoded command.
 pub(super) fn read(command: &Bytes) -> Option<Stamp> {
-    if command.first() != Some(&FIRST_BYTE) {
+    if command.first() != Some(&STAMP_TAG) {
         return None;
     }
     // Decode from a slice, which copies: the address must not keep the whole entry in memory.

@@ -9,13 +9,13 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::body;
-use super::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use super::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
 use super::key_range::KeyRange;
 use super::read::cursor::Cursor;
-use super::read::range::{self, answer, header};
+use super::read::range::{self, header, run_range};
 use super::rejection::Rejection;
-use super::view::{Published, Source, parts};
-use super::write::Write;
+use super::view::{PublishedPosition, RevisionReader, fetch_batches};
+use super::write::WriteTxn;
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::response_op::Response;
@@ -27,46 +27,49 @@ use kat_proto::ids::LeaseId;
 use kat_proto::mvccpb::KeyValue;
 
 /// The most bytes of keys and values that a txn may return: a gRPC message holds no more.
-const FOUND_BYTES_MAX: usize = i32::MAX as usize;
+const TXN_RESULT_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The number of keys in the first slice that a range compare reads. Later slices grow, so a
 /// compare that fails early reads little.
 const FIRST_SLICE_KEYS: usize = 4;
 
 /// A txn whose compares have been evaluated, with the operations of the chosen branch.
-pub(super) struct Decided<'a> {
+pub(super) struct EvaluatedTxn<'a> {
     holds: bool,
-    ops: Vec<DecidedOp<'a>>,
+    ops: Vec<ChosenOp<'a>>,
 }
 
-enum DecidedOp<'a> {
+enum ChosenOp<'a> {
     Range(&'a RangeRequest),
     Put(&'a PutRequest),
     Delete(&'a DeleteRangeRequest),
-    Txn(Decided<'a>),
+    Txn(EvaluatedTxn<'a>),
 }
 
-impl<'a> Decided<'a> {
+impl<'a> EvaluatedTxn<'a> {
     /// Evaluates the compares of a txn and its nested txns, on the state before the txn.
-    pub(super) fn new(source: Source<'_>, txn: &'a TxnRequest) -> Result<Decided<'a>, Rejection> {
+    pub(super) fn new(
+        source: RevisionReader<'_>,
+        txn: &'a TxnRequest,
+    ) -> Result<EvaluatedTxn<'a>, Rejection> {
         let holds = all_hold(source, &txn.compare);
         let ops = if holds { &txn.success } else { &txn.failure };
         let ops = ops.iter().map(|op| {
             Ok(match op.request.as_ref().ok_or(Rejection::Malformed)? {
-                Op::RequestRange(range) => DecidedOp::Range(range),
-                Op::RequestPut(put) => DecidedOp::Put(put),
-                Op::RequestDeleteRange(delete) => DecidedOp::Delete(delete),
-                Op::RequestTxn(txn) => DecidedOp::Txn(Decided::new(source, txn)?),
+                Op::RequestRange(range) => ChosenOp::Range(range),
+                Op::RequestPut(put) => ChosenOp::Put(put),
+                Op::RequestDeleteRange(delete) => ChosenOp::Delete(delete),
+                Op::RequestTxn(txn) => ChosenOp::Txn(EvaluatedTxn::new(source, txn)?),
             })
         });
-        Ok(Decided { holds, ops: ops.collect::<Result<_, Rejection>>()? })
+        Ok(EvaluatedTxn { holds, ops: ops.collect::<Result<_, Rejection>>()? })
     }
 
     /// Collects the chosen operations in order, with nested txns flattened in place.
-    fn steps<'b>(&'b self, steps: &mut Vec<&'b DecidedOp<'a>>) {
+    fn flatten_into<'b>(&'b self, steps: &mut Vec<&'b ChosenOp<'a>>) {
         for op in &self.ops {
             match op {
-                DecidedOp::Txn(nested) => nested.steps(steps),
+                ChosenOp::Txn(nested) => nested.flatten_into(steps),
                 plain => steps.push(plain),
             }
         }
@@ -75,71 +78,75 @@ impl<'a> Decided<'a> {
     /// Returns the puts of the chosen branch, including those of nested txns.
     pub(super) fn puts(&self) -> Vec<&'a PutRequest> {
         let mut steps = Vec::new();
-        self.steps(&mut steps);
+        self.flatten_into(&mut steps);
         let put =
-            |step: &DecidedOp<'a>| if let DecidedOp::Put(put) = step { Some(*put) } else { None };
+            |step: &ChosenOp<'a>| if let ChosenOp::Put(put) = step { Some(*put) } else { None };
         steps.into_iter().filter_map(put).collect()
     }
 
     /// Checks that all chosen operations can succeed, and returns the first failure, as etcd does.
     /// `current` has the readable revisions before the txn.
-    pub(super) fn check(&self, source: Source<'_>, current: Published) -> Result<(), Rejection> {
+    pub(super) fn check(
+        &self,
+        source: RevisionReader<'_>,
+        current: PublishedPosition,
+    ) -> Result<(), Rejection> {
         let mut steps = Vec::new();
-        self.steps(&mut steps);
+        self.flatten_into(&mut steps);
         let mut deleted = Vec::new();
         for step in &steps {
             match step {
-                DecidedOp::Put(put) => check_step(source, put, &deleted)?,
-                DecidedOp::Delete(delete) => {
+                ChosenOp::Put(put) => check_step(source, put, &deleted)?,
+                ChosenOp::Delete(delete) => {
                     deleted.push(KeyRange::new(&delete.key, &delete.range_end));
                 }
-                DecidedOp::Range(range) => check_range(range, current)?,
-                DecidedOp::Txn(_) => {}
+                ChosenOp::Range(range) => check_range(range, current)?,
+                ChosenOp::Txn(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Runs a read-only txn, after [`Decided::check`]. Rejects a txn that would write, or whose
-    /// results exceed a gRPC message. `found` accumulates the bytes of the results.
+    /// Runs a read-only txn, after [`EvaluatedTxn::check`]. Rejects a txn that would write, or
+    /// whose results exceed a gRPC message. `found` accumulates the bytes of the results.
     pub(super) fn read(
         &self,
-        source: Source<'_>,
+        source: RevisionReader<'_>,
         revision: i64,
         found: &mut usize,
     ) -> Result<TxnResponse, Rejection> {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
             responses.push(wrap(match op {
-                DecidedOp::Txn(nested) => {
+                ChosenOp::Txn(nested) => {
                     Response::ResponseTxn(nested.read(source, revision, found)?)
                 }
-                DecidedOp::Range(range) => {
+                ChosenOp::Range(range) => {
                     let response = range_at(source, range, revision);
                     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
                     *found += response.kvs.iter().map(size).sum::<usize>();
-                    if *found > FOUND_BYTES_MAX {
+                    if *found > TXN_RESULT_BYTES_MAX {
                         return Err(Rejection::TooLong);
                     }
                     Response::ResponseRange(response)
                 }
-                DecidedOp::Put(_) | DecidedOp::Delete(_) => return Err(Rejection::Malformed),
+                ChosenOp::Put(_) | ChosenOp::Delete(_) => return Err(Rejection::Malformed),
             }));
         }
         Ok(TxnResponse { header: header(0), succeeded: self.holds, responses })
     }
 
-    /// Executes the chosen operations, after [`Decided::check`].
-    pub(super) fn carry_out(&self, write: &mut Write<'_>) -> TxnResponse {
+    /// Executes the chosen operations, after [`EvaluatedTxn::check`].
+    pub(super) fn execute(&self, write: &mut WriteTxn<'_>) -> TxnResponse {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
             responses.push(wrap(match op {
-                DecidedOp::Txn(nested) => Response::ResponseTxn(nested.carry_out(write)),
-                DecidedOp::Put(put) => Response::ResponsePut(write.put(put)),
-                DecidedOp::Delete(delete) => {
+                ChosenOp::Txn(nested) => Response::ResponseTxn(nested.execute(write)),
+                ChosenOp::Put(put) => Response::ResponsePut(write.put(put)),
+                ChosenOp::Delete(delete) => {
                     Response::ResponseDeleteRange(write.delete_range(delete))
                 }
-                DecidedOp::Range(range) => {
+                ChosenOp::Range(range) => {
                     let revision = write.revision();
                     Response::ResponseRange(range_at(write.tip(), range, revision))
                 }
@@ -153,15 +160,19 @@ fn wrap(response: Response) -> ResponseOp {
     ResponseOp { response: Some(response) }
 }
 
-fn range_at(source: Source<'_>, range: &RangeRequest, revision: i64) -> RangeResponse {
+fn range_at(source: RevisionReader<'_>, range: &RangeRequest, revision: i64) -> RangeResponse {
     let at = if range.revision > 0 { range.revision } else { source.at };
-    let answer = answer(Source { at, ..source }, range, revision);
+    let answer = run_range(RevisionReader { at, ..source }, range, revision);
     answer.expect("the request was checked before anything was done")
 }
 
 /// Checks a txn's put, given the ranges that the txn has `deleted` before it. etcd checks only the
 /// state before the txn, and panics on a key that the txn itself deleted.
-fn check_step(source: Source<'_>, put: &PutRequest, deleted: &[KeyRange]) -> Result<(), Rejection> {
+fn check_step(
+    source: RevisionReader<'_>,
+    put: &PutRequest,
+    deleted: &[KeyRange],
+) -> Result<(), Rejection> {
     check_put(source, put)?;
     let keeps = put.ignore_value || put.ignore_lease;
     if keeps && deleted.iter().any(|range| range.holds(&put.key)) {
@@ -172,13 +183,13 @@ fn check_step(source: Source<'_>, put: &PutRequest, deleted: &[KeyRange]) -> Res
 
 /// Checks that a put can succeed: its lease exists, and so does a key whose value or lease it
 /// keeps.
-pub(super) fn check_put(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
+pub(super) fn check_put(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
     check_lease(source, put)?;
-    check_kept(source, put)
+    check_put_key(source, put)
 }
 
 /// Checks that a put's key is not empty, and exists if `ignore_value` or `ignore_lease` is set.
-fn check_kept(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
+fn check_put_key(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
     if put.key.is_empty() {
         return Err(Rejection::Malformed);
     }
@@ -190,7 +201,7 @@ fn check_kept(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
 }
 
 /// Checks that the lease of a put exists, if the put names one.
-fn check_lease(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
+fn check_lease(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
     let exists = || source.shared.state.read().leases.exists(LeaseId(put.lease));
     if put.lease == 0 || put.ignore_lease || exists() {
         return Ok(());
@@ -200,7 +211,7 @@ fn check_lease(source: Source<'_>, put: &PutRequest) -> Result<(), Rejection> {
 
 /// Checks that a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and
 /// treat it as compacted. This release proposes 0 instead.
-fn check_range(request: &RangeRequest, current: Published) -> Result<(), Rejection> {
+fn check_range(request: &RangeRequest, current: PublishedPosition) -> Result<(), Rejection> {
     range::check(request)?;
     if request.revision < 0 && request.revision < current.compacted {
         return Err(Rejection::Compacted { oldest: current.compacted });
@@ -209,14 +220,14 @@ fn check_range(request: &RangeRequest, current: Published) -> Result<(), Rejecti
 }
 
 /// Whether all compares of a txn hold.
-pub(super) fn all_hold(source: Source<'_>, compares: &[Compare]) -> bool {
+pub(super) fn all_hold(source: RevisionReader<'_>, compares: &[Compare]) -> bool {
     compares.iter().all(|compare| satisfies(source, compare))
 }
 
 /// Returns whether every key in a compare's range satisfies the compare. A range without keys
 /// counts as one missing key.
-fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
-    let test = Test {
+fn satisfies(source: RevisionReader<'_>, compare: &Compare) -> bool {
+    let test = CompareCondition {
         result: CompareResult::try_from(compare.result).ok(),
         target: CompareTarget::try_from(compare.target).ok(),
         operand: compare.target_union.as_ref(),
@@ -226,7 +237,7 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
     }
     let range = KeyRange::new(&compare.key, &compare.range_end);
     let bodies = test.target == Some(CompareTarget::Value);
-    let mut cursor = Cursor::new(&range, Wants { keys: false, bodies });
+    let mut cursor = Cursor::new(&range, ScanFields { keys: false, bodies });
     let (mut is_missing, mut keys) = (true, FIRST_SLICE_KEYS);
     loop {
         let mut picks = cursor.slice(source, keys);
@@ -234,13 +245,16 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
             return !is_missing || test.holds(source, None);
         }
         (is_missing, keys) = (false, SLICE_KEYS_MAX.min(4 * keys));
-        for part in parts(&mut picks) {
+        for part in fetch_batches(&mut picks) {
             if bodies {
                 source.fetch(part);
             }
             // Each value is freed once it is compared.
-            let take =
-                |pick: &mut Pick| Pick { key: Bytes::new(), body: pick.body.take(), ..*pick };
+            let take = |pick: &mut IndexHit| IndexHit {
+                key: Bytes::new(),
+                body: pick.body.take(),
+                ..*pick
+            };
             if !part.iter_mut().map(take).all(|pick| test.holds(source, Some(pick))) {
                 return false;
             }
@@ -250,14 +264,14 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
 
 /// The condition of one compare. As in etcd, an unknown target counts as equal to its operand, and
 /// an unknown result always holds. Only etcd and kat 0.5.0 log such a compare.
-struct Test<'a> {
+struct CompareCondition<'a> {
     result: Option<CompareResult>,
     target: Option<CompareTarget>,
     operand: Option<&'a TargetUnion>,
 }
 
-impl Test<'_> {
-    fn holds(&self, source: Source<'_>, pick: Option<Pick>) -> bool {
+impl CompareCondition<'_> {
+    fn holds(&self, source: RevisionReader<'_>, pick: Option<IndexHit>) -> bool {
         let Some(ordering) = self.compare(source, pick) else { return false };
         match self.result {
             Some(CompareResult::Equal) => ordering.is_eq(),
@@ -270,7 +284,7 @@ impl Test<'_> {
 
     /// Compares a key's target field with the operand. Returns `None` for the value of a missing
     /// key, which satisfies no compare.
-    fn compare(&self, source: Source<'_>, pick: Option<Pick>) -> Option<Ordering> {
+    fn compare(&self, source: RevisionReader<'_>, pick: Option<IndexHit>) -> Option<Ordering> {
         let Some(target) = self.target else { return Some(Ordering::Equal) };
         if target == CompareTarget::Value {
             let operand = match self.operand {
@@ -296,7 +310,7 @@ impl Test<'_> {
     }
 }
 
-fn number(source: Source<'_>, target: CompareTarget, pick: Pick) -> i64 {
+fn number(source: RevisionReader<'_>, target: CompareTarget, pick: IndexHit) -> i64 {
     if target == CompareTarget::Mod {
         return pick.version.main;
     }

@@ -12,7 +12,7 @@
 //! purges the rows that the view can see, so a read may release the lock between slices. A
 //! [`ListView`] pins a revision for as long as a client takes to receive a range response. Rows
 //! that are not yet in the engine are newer than anything published. Only the applier reads them,
-//! through [`Source::unwritten`].
+//! through [`RevisionReader::unwritten`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -22,40 +22,40 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::alarm::Alarms;
-use super::auth::Accounts;
+use super::auth::AuthStore;
 use super::body;
 use super::cost::prices::Cost;
-use super::index::keyspace::{Keyspace, Pick};
+use super::index::keyspace::{IndexHit, Keyspace};
 use super::key_range::KeyRange;
 use super::lease::Leases;
 use super::members::Members;
-use super::outcome::Kept;
+use super::outcome::CompactionHashes;
 use super::pins::Pins;
 use super::rejection::Rejection;
 use super::rows::reading::damaged;
 use super::schema::{ALL_CONVERTED, META, Version, format_number, meta};
 use super::stock::Release;
-use super::usage::policy::Policy;
-use super::work::Work;
+use super::usage::policy::QuotaPolicy;
+use super::work::PendingEntry;
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 use kat_proto::mvccpb::KeyValue;
 
 /// The most rows fetched from the engine in one call, with `FETCH_BYTES_MAX` as the limit in bytes.
 /// The engine holds a copy of the rows during the call.
-const FETCH_MAX: usize = 128;
+const FETCH_ROWS_MAX: usize = 128;
 const FETCH_BYTES_MAX: usize = 256 << 10;
 
 /// Splits keys into the parts whose rows are fetched together.
-pub(super) fn parts(mut picks: &mut [Pick]) -> impl Iterator<Item = &mut [Pick]> {
+pub(super) fn fetch_batches(mut picks: &mut [IndexHit]) -> impl Iterator<Item = &mut [IndexHit]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fits = |pick: &&Pick| {
+        let fits = |pick: &&IndexHit| {
             let is_in = bytes < FETCH_BYTES_MAX;
             bytes += pick.row_len();
             is_in
         };
-        let count = picks.iter().take(FETCH_MAX).take_while(fits).count();
+        let count = picks.iter().take(FETCH_ROWS_MAX).take_while(fits).count();
         picks.split_off_mut(..count).filter(|part| !part.is_empty())
     })
 }
@@ -68,7 +68,7 @@ pub type Pace = dyn Fn() -> bool + Send + Sync;
 /// The engine and the in-memory state of a store, shared by its applier and its readers.
 ///
 /// - Locks are taken in the order of the fields.
-pub(super) struct Shared {
+pub(super) struct SharedStore {
     pub(super) engine: Arc<dyn Engine>,
     /// The quota in bytes; 0 or less is none.
     pub(super) quota: AtomicI64,
@@ -89,9 +89,9 @@ pub(super) struct Shared {
     /// Held during a slice of a purge, so that the conversion writes no purged row again.
     pub(super) purging: Mutex<()>,
     /// The quotas of prefixes on this member.
-    pub(super) policy: RwLock<Policy>,
+    pub(super) policy: RwLock<QuotaPolicy>,
     pub(super) state: RwLock<State>,
-    pub(super) hashes: Mutex<Kept>,
+    pub(super) hashes: Mutex<CompactionHashes>,
     pub(super) pins: Mutex<Pins>,
     /// The smallest and largest key whose events were dropped to save memory, in the last entry
     /// that dropped any.
@@ -100,33 +100,33 @@ pub(super) struct Shared {
 
 /// A pointer to the store that readers use. A snapshot swaps in a new store; reads in progress
 /// finish on the old store.
-pub(super) type Current = ArcSwap<Shared>;
+pub(super) type CurrentStore = ArcSwap<SharedStore>;
 
 /// The in-memory state of a store, under one lock.
 pub(super) struct State {
     pub(super) keyspace: Keyspace,
     pub(super) leases: Leases,
     pub(super) alarms: Alarms,
-    pub(super) accounts: Accounts,
+    pub(super) accounts: AuthStore,
     pub(super) members: Members,
     /// The release of stock etcd whose rules apply to the entries in etcd's form.
     pub(super) stock: Option<Release>,
     /// The revision of the last compaction whose purge has finished.
     pub(super) finished: i64,
-    pub(super) published: Published,
+    pub(super) published: PublishedPosition,
     /// The highest size in use since the last defragmentation, in bytes.
     pub(super) allocated: i64,
 }
 
 /// The applied index, revision and compact revision that readers see, as of the end of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Published {
+pub(super) struct PublishedPosition {
     pub(super) applied: LogIndex,
     pub(super) revision: i64,
     pub(super) compacted: i64,
 }
 
-impl Published {
+impl PublishedPosition {
     /// Checks that a request's revision is readable, and returns it. Zero or less means the newest.
     pub(super) fn resolve(&self, revision: i64) -> Result<i64, Rejection> {
         match revision {
@@ -138,11 +138,11 @@ impl Published {
     }
 }
 
-impl Shared {
+impl SharedStore {
     /// Creates the shared state of a store that was just opened.
-    pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: State) -> Shared {
+    pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: State) -> SharedStore {
         let converted = engine.get(META, meta::CONVERTED);
-        Shared {
+        SharedStore {
             engine,
             is_converted: AtomicBool::new(converted.is_some_and(|it| it == ALL_CONVERTED)),
             conversion_waits: AtomicBool::new(false),
@@ -155,7 +155,7 @@ impl Shared {
             has_policy: AtomicBool::new(false),
             policy: RwLock::default(),
             state: RwLock::new(state),
-            hashes: Mutex::new(Kept::default()),
+            hashes: Mutex::new(CompactionHashes::default()),
             pins: Mutex::new(Pins::default()),
             eventless: Mutex::default(),
         }
@@ -163,7 +163,7 @@ impl Shared {
 
     /// Pins a revision, which must be published and readable. The caller must hold a lock on the
     /// state, so that no compaction comes in between.
-    pub(super) fn pin(self: &Arc<Shared>, published: Published, at: i64) -> View {
+    pub(super) fn pin(self: &Arc<SharedStore>, published: PublishedPosition, at: i64) -> View {
         self.pins.lock().add_view(at);
         View { shared: Arc::clone(self), published, at, pace: None }
     }
@@ -174,25 +174,30 @@ impl Shared {
     }
 
     /// Returns whether the size in use exceeds `percent` of the quota.
-    pub(super) fn exceeds(&self, percent: i64) -> bool {
+    pub(super) fn exceeds_quota_percent(&self, percent: i64) -> bool {
         let quota = self.quota.load(Ordering::Relaxed);
-        quota > 0 && self.state.read().in_use() > quota / 100 * percent
+        quota > 0 && self.state.read().bytes_in_use() > quota / 100 * percent
     }
 
     /// Advances the applier's progress counter. Only the applier may call this.
-    pub(super) fn step(&self) {
+    pub(super) fn count_progress(&self) {
         self.steps.store(self.steps.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Returns the newest state, including the changes of the entry that is being applied. Only the
     /// applier may call this.
-    pub(super) fn tip<'a>(&'a self, work: &'a Work) -> Source<'a> {
-        self.step();
-        Source { shared: self, unwritten: &work.unwritten, at: TIP, pace: None }
+    pub(super) fn tip<'a>(&'a self, work: &'a PendingEntry) -> RevisionReader<'a> {
+        self.count_progress();
+        RevisionReader {
+            shared: self,
+            unwritten: &work.unwritten,
+            at: UNPUBLISHED_REVISION,
+            pace: None,
+        }
     }
 
     /// Pins a request's revision for reading. A revision of 0 or less means the newest.
-    pub(super) fn view(self: &Arc<Shared>, revision: i64) -> Result<View, Rejection> {
+    pub(super) fn view(self: &Arc<SharedStore>, revision: i64) -> Result<View, Rejection> {
         let state = self.state.read();
         let at = state.published.resolve(revision)?;
         Ok(self.pin(state.published, at))
@@ -201,22 +206,22 @@ impl Shared {
 
 /// The store at one revision, which is pinned against purges until the view is dropped.
 pub(crate) struct View {
-    shared: Arc<Shared>,
-    pub(super) published: Published,
+    shared: Arc<SharedStore>,
+    pub(super) published: PublishedPosition,
     pub(super) at: i64,
     pub(super) pace: Option<Arc<Pace>>,
 }
 
 impl View {
     /// Returns the store that the view reads.
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<SharedStore> {
         &self.shared
     }
 
     /// Returns a source for reading rows at the view's revision.
-    pub(super) fn source(&self) -> Source<'_> {
+    pub(super) fn source(&self) -> RevisionReader<'_> {
         let pace = self.pace.as_deref();
-        Source { shared: &self.shared, unwritten: &[], at: self.at, pace }
+        RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace }
     }
 }
 
@@ -229,7 +234,7 @@ impl Drop for View {
 /// A pinned revision for a response that is read while it is sent. A purge does not wait for this
 /// pin, and may drop it.
 pub(super) struct ListView {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     at: i64,
 }
 
@@ -257,14 +262,14 @@ impl Drop for ListView {
 
 /// A read in progress through a `ListView`. No purge drops the pin while this guard lives.
 pub(super) struct ListRead {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     at: i64,
 }
 
 impl ListRead {
     /// Returns a source for reading rows at the pinned revision.
-    pub(super) fn source(&self) -> Source<'_> {
-        Source { shared: &self.shared, unwritten: &[], at: self.at, pace: None }
+    pub(super) fn source(&self) -> RevisionReader<'_> {
+        RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace: None }
     }
 }
 
@@ -276,14 +281,14 @@ impl Drop for ListRead {
 
 /// The pseudo-revision of the newest state, including unpublished changes. Only the applier uses
 /// it.
-const TIP: i64 = i64::MAX;
+const UNPUBLISHED_REVISION: i64 = i64::MAX;
 
 /// A handle for reading keys at one revision, from the index, the cache and the engine.
 ///
 /// - A reader has pinned the revision; only the applier reads without a pin.
 #[derive(Clone, Copy)]
-pub(super) struct Source<'a> {
-    pub(super) shared: &'a Shared,
+pub(super) struct RevisionReader<'a> {
+    pub(super) shared: &'a SharedStore,
     /// The rows of the current entry that are not in the engine yet, in ascending order.
     pub(super) unwritten: &'a [(Version, Bytes)],
     pub(super) at: i64,
@@ -291,22 +296,22 @@ pub(super) struct Source<'a> {
     pub(super) pace: Option<&'a Pace>,
 }
 
-impl Source<'_> {
+impl RevisionReader<'_> {
     /// Returns whether a long read should continue. The caller must hold no lock.
-    pub(super) fn goes_on(&self) -> bool {
+    pub(super) fn should_continue(&self) -> bool {
         self.step();
         self.pace.is_none_or(|pace| pace())
     }
 
     /// Advances the applier's progress counter, if this read is the applier's.
     fn step(&self) {
-        if self.at == TIP {
-            self.shared.step();
+        if self.at == UNPUBLISHED_REVISION {
+            self.shared.count_progress();
         }
     }
 
     /// Looks up a key's version in the index; `None` if the key does not exist at this revision.
-    pub(super) fn pick(&self, key: &[u8]) -> Option<Pick> {
+    pub(super) fn pick(&self, key: &[u8]) -> Option<IndexHit> {
         Cost::count(|done| done.looks += 1);
         self.shared.state.read().keyspace.pick(key, self.at)
     }
@@ -328,7 +333,7 @@ impl Source<'_> {
     }
 
     /// Returns the encoded `KeyValue` of a version, from memory or from the engine.
-    pub(super) fn body(&self, pick: Pick) -> Bytes {
+    pub(super) fn body(&self, pick: IndexHit) -> Bytes {
         let mut picks = [pick];
         self.fetch(&mut picks);
         let [pick] = picks;
@@ -336,11 +341,11 @@ impl Source<'_> {
     }
 
     /// Fetches the rows of those `picks` whose rows were not in the cache.
-    pub(super) fn fetch(&self, picks: &mut [Pick]) {
-        parts(picks).for_each(|part| self.fetch_part(part));
+    pub(super) fn fetch(&self, picks: &mut [IndexHit]) {
+        fetch_batches(picks).for_each(|part| self.fetch_part(part));
     }
 
-    fn fetch_part(&self, picks: &mut [Pick]) {
+    fn fetch_part(&self, picks: &mut [IndexHit]) {
         let mut absent = Vec::new();
         for pick in picks.iter_mut().filter(|pick| pick.body.is_none()) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {

@@ -1,21 +1,21 @@
-//! [`Work`]: the rows and results of the entry that is being applied.
+//! [`PendingEntry`]: the rows and results of the entry that is being applied.
 //!
 //! The commands of an entry add their rows and results to it, one after the other;
 //! at the end of the entry the rows are written as one batch.
 
 use bytes::Bytes;
 
-use super::outcome::Applied;
+use super::outcome::AppliedEntry;
 use super::schema::Version;
 use crate::engine::Batch;
 
 /// The rows and results that the entry being applied has produced so far.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct PendingEntry {
     pub(super) batch: Batch,
     /// The rows of puts in the batch, ascending.
     pub(super) unwritten: Vec<(Version, Bytes)>,
-    pub(super) applied: Applied,
+    pub(super) applied: AppliedEntry,
     /// The estimated memory, in bytes, for deleting the keys of this entry's ended leases, with
     /// events.
     pub(super) lease_bytes: usize,

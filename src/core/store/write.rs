@@ -1,42 +1,42 @@
-//! [`Write`]: the changes of one transaction, which form one revision.
+//! [`WriteTxn`]: the changes of one transaction, which form one revision.
 //!
 //! The changes enter the index one by one, so that later operations of the same transaction see
 //! them. Readers see them only once the entry is published. The rows collect in the entry's batch
-//! ([`Work`]).
+//! ([`PendingEntry`]).
 
 use bytes::Bytes;
 
 use super::body;
 use super::cost::prices::Cost;
 use super::events::{Changes, Event, Previous};
-use super::index::keyspace::{SLICE_KEYS_MAX, Wants};
+use super::index::keyspace::{SLICE_KEYS_MAX, ScanFields};
 use super::key_range::KeyRange;
 use super::read::cursor::Cursor;
 use super::read::range::header;
 use super::rows::stored::split;
 use super::schema::{REVISIONS, SPLIT_FORMAT, Version, signed};
-use super::view::{Shared, Source};
-use super::work::Work;
+use super::view::{RevisionReader, SharedStore};
+use super::work::PendingEntry;
 use crate::budget;
 use kat_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse};
 use kat_proto::ids::{LeaseId, Revision};
 use kat_proto::mvccpb::KeyValue;
 
 /// The changes of one transaction.
-pub(super) struct Write<'a> {
-    shared: &'a Shared,
-    work: &'a mut Work,
+pub(super) struct WriteTxn<'a> {
+    shared: &'a SharedStore,
+    work: &'a mut PendingEntry,
     begin: i64,
     /// The number of changes so far, which is also the next sub-revision.
     count: u32,
     events: Vec<Event>,
 }
 
-impl<'a> Write<'a> {
+impl<'a> WriteTxn<'a> {
     /// Begins a transaction at the current revision.
-    pub(super) fn begin(shared: &'a Shared, work: &'a mut Work) -> Write<'a> {
+    pub(super) fn begin(shared: &'a SharedStore, work: &'a mut PendingEntry) -> WriteTxn<'a> {
         let begin = shared.state.read().keyspace.revision;
-        Write { shared, work, begin, count: 0, events: Vec::new() }
+        WriteTxn { shared, work, begin, count: 0, events: Vec::new() }
     }
 
     /// Returns the transaction's revision, or the previous revision if it has changed nothing yet.
@@ -45,7 +45,7 @@ impl<'a> Write<'a> {
     }
 
     /// Returns the newest state, including the transaction's changes so far.
-    pub(super) fn tip(&self) -> Source<'_> {
+    pub(super) fn tip(&self) -> RevisionReader<'_> {
         self.shared.tip(self.work)
     }
 
@@ -70,7 +70,7 @@ impl<'a> Write<'a> {
         let version = self.next(false);
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
-        state.leases.attach(&request.key, written.lease, lease);
+        state.leases.move_key(&request.key, written.lease, lease);
         let splits = SPLIT_FORMAT <= state.members.format();
         drop(state);
         let (key, batch) = (version.key(), &mut self.work.batch);
@@ -87,7 +87,7 @@ impl<'a> Write<'a> {
     /// Deletes a range.
     pub(super) fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let range = KeyRange::new(&request.key, &request.range_end);
-        let mut cursor = Cursor::new(&range, Wants { keys: true, bodies: request.prev_kv });
+        let mut cursor = Cursor::new(&range, ScanFields { keys: true, bodies: request.prev_kv });
         let mut response = DeleteRangeResponse::default();
         loop {
             let mut picks = cursor.slice(self.tip(), SLICE_KEYS_MAX);
@@ -118,7 +118,7 @@ impl<'a> Write<'a> {
         let keeps_events = budget::limit().is_none_or(|it| self.work.lease_bytes as u64 <= it / 8);
         for _ in 0..count.div_ceil(SLICE_KEYS_MAX) {
             let mut keys = Vec::new();
-            self.shared.state.read().leases.read_on(id, &mut keys, SLICE_KEYS_MAX);
+            self.shared.state.read().leases.append_next_keys(id, &mut keys, SLICE_KEYS_MAX);
             self.delete(keys.iter().map(|key| (key.clone(), None)));
             if !keeps_events {
                 keys.extend(self.work.eventless.take().into_iter().flat_map(<[_; 2]>::from));
@@ -133,12 +133,12 @@ impl<'a> Write<'a> {
     /// Deletes live keys. Each comes with its current row, if that has been fetched.
     fn delete(&mut self, keys: impl Iterator<Item = (Bytes, Option<Bytes>)>) {
         let shared = self.shared;
-        shared.step();
+        shared.count_progress();
         let mut state = shared.state.write();
         for (key, fetched) in keys {
             let version = self.next(true);
             let (previous, lease) = state.keyspace.delete(version, &key);
-            state.leases.attach(&key, lease, 0);
+            state.leases.move_key(&key, lease, 0);
             let body = body::encode(&mut KeyValue::default(), &key);
             self.work.batch.put(REVISIONS, &version.key(), &body);
             let previous = match (previous, fetched) {

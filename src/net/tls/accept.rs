@@ -13,38 +13,38 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::authorities::Trust;
-use super::certificate::Pair;
+use super::authorities::TrustStore;
+use super::certificate::CertKeyPair;
 use super::facts::CertificateFacts;
 use super::file::TlsFile;
-use super::names::{Allowed, Names};
+use super::names::{AllowedNames, CertificateNames};
 use super::options::{BadTls, TlsOptions};
 use super::revocations::{OnRevoked, Revocations, Verdict};
 use super::verifier::Verifier;
-use super::words::words;
+use super::words::handshake_error_text;
 use super::{caller, crl};
 
 /// The first byte of a TLS connection: the record type of a handshake.
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The ALPN protocol name of HTTP/2. HTTP/1.1 needs no negotiation.
 const H2: &[u8] = b"h2";
 
 /// The TLS record with the fatal alert `internal_error`.
-const INTERNAL_ERROR: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 80];
+const INTERNAL_ERROR_ALERT: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 80];
 
 /// The TLS settings of listeners; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Tls(Arc<Inside>);
+pub struct Tls(Arc<TlsInner>);
 
 #[derive(Debug)]
-struct Inside {
+struct TlsInner {
     options: TlsOptions,
-    pair: Arc<Pair>,
+    pair: Arc<CertKeyPair>,
     revocations: OnceLock<(Revocations, OnRevoked)>,
     provider: CryptoProvider,
     /// The CAs that client certificates are verified against; `None` if clients need none.
-    trust: Option<Trust>,
+    trust: Option<TrustStore>,
 }
 
 /// A connection after its handshake.
@@ -64,14 +64,14 @@ impl<I> Handshake<I> {
 
 /// Whether a connection begins with a TLS handshake, by its first byte.
 pub fn is_handshake(first: u8) -> bool {
-    first == HANDSHAKE
+    first == HANDSHAKE_RECORD_TYPE
 }
 
 /// The details of a rejected connection, for the log.
 #[derive(Default)]
 struct Rejection {
     server_name: String,
-    names: Option<Names>,
+    names: Option<CertificateNames>,
     why: String,
     /// Whether the client disconnected, which is only logged at level debug.
     is_end: bool,
@@ -84,12 +84,17 @@ impl Tls {
     /// A file is missing or malformed.
     pub fn new(options: TlsOptions) -> Result<Tls, BadTls> {
         let provider = options.provider();
-        let pair = Arc::new(Pair::open(&options.cert_file, &options.key_file)?);
+        let pair = Arc::new(CertKeyPair::open(&options.cert_file, &options.key_file)?);
         check_client_pair(&options.client_pair)?;
         let verifies = options.ca_file.is_some() || options.client_cert_auth;
-        let trust = verifies.then(|| Trust::open(options.ca_file.as_deref())).transpose()?;
-        let tls =
-            Tls(Arc::new(Inside { options, pair, revocations: OnceLock::new(), provider, trust }));
+        let trust = verifies.then(|| TrustStore::open(options.ca_file.as_deref())).transpose()?;
+        let tls = Tls(Arc::new(TlsInner {
+            options,
+            pair,
+            revocations: OnceLock::new(),
+            provider,
+            trust,
+        }));
         tls.config(None, false, &[])?;
         Ok(tls)
     }
@@ -102,7 +107,7 @@ impl Tls {
         h2: bool,
         groups: &[NamedGroup],
     ) -> Result<ServerConfig, BadTls> {
-        let Inside { options, pair, provider, .. } = &*self.0;
+        let TlsInner { options, pair, provider, .. } = &*self.0;
         let mut provider = provider.clone();
         provider.kx_groups.retain(|known| groups.is_empty() || groups.contains(&known.name()));
         let builder = ServerConfig::builder_with_provider(Arc::new(provider))
@@ -202,19 +207,19 @@ impl Tls {
             (name, !protocols.is_empty(), self.groups(hello.named_groups().unwrap_or_default()))
         };
         let verifier = self.0.trust.as_ref().map(|trust| {
-            let allowed = Allowed::of(&self.0.options);
+            let allowed = AllowedNames::of(&self.0.options);
             Arc::new(Verifier::new(Some(trust.current()), allowed))
         });
         let config = match self
             .0
             .pair
-            .renew()
+            .reload()
             .and_then(|_| self.config(verifier.clone(), h2, &groups))
         {
             Ok(config) => Arc::new(config),
             Err(why) => {
                 // The client may have disconnected.
-                start.io.write_all(&INTERNAL_ERROR).await.ok();
+                start.io.write_all(&INTERNAL_ERROR_ALERT).await.ok();
                 return Err(Rejection { server_name: name, why: why.0, ..Rejection::default() });
             }
         };
@@ -223,7 +228,7 @@ impl Tls {
             .await
             .map_err(|why| Rejection::of(&Verifier::explain(verifier.as_deref(), why), &name))?;
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let names = presented.first().map(|certificate| Names::of(certificate));
+        let names = presented.first().map(|certificate| CertificateNames::of(certificate));
         let checked = self.check(presented, names.as_ref(), address).await;
         checked.map_err(|why| Rejection {
             server_name: name,
@@ -240,7 +245,7 @@ impl Tls {
     async fn check(
         &self,
         presented: &[CertificateDer<'_>],
-        names: Option<&Names>,
+        names: Option<&CertificateNames>,
         address: Option<IpAddr>,
     ) -> Result<(), BadTls> {
         let options = &self.0.options;
@@ -294,7 +299,7 @@ impl Tls {
 fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
     match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
         (true, true) => Ok(()),
-        (false, false) => Pair::open(cert, key).map(drop),
+        (false, false) => CertKeyPair::open(cert, key).map(drop),
         (true, false) | (false, true) => {
             let (key, cert) = (key.display(), cert.display());
             Err(BadTls(format!(
@@ -310,7 +315,7 @@ impl Rejection {
         Rejection {
             server_name: server_name.to_owned(),
             names: None,
-            why: words(why),
+            why: handshake_error_text(why),
             is_end: why.kind() == io::ErrorKind::UnexpectedEof,
         }
     }

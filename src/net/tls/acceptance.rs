@@ -57,7 +57,7 @@ pub(crate) async fn await_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn A
 }
 
 /// Adds [`CERTIFICATE_REFUSED`] to an error, if it is a TLS alert about the client certificate.
-pub(crate) fn name_refusal(error: io::Error) -> io::Error {
+pub(crate) fn explain_certificate_alert(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::AlertReceived(
             Alert::AccessDenied

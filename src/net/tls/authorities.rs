@@ -1,4 +1,4 @@
-//! [`Trust`]: the CAs that a member trusts, which are reloaded when their file changes.
+//! [`TrustStore`]: the CAs that a member trusts, which are reloaded when their file changes.
 //!
 //! The file is read for each handshake, and parsed if its content has changed. While it is
 //! missing or holds no usable certificate, as during its replacement, the CAs stay as they were.
@@ -26,7 +26,7 @@ const SYSTEM_BUNDLES: &[&str] = &[
 
 /// The trusted CAs, from a file that is reloaded when it changes, from PEM text or from the system.
 #[derive(Debug)]
-pub(super) struct Trust {
+pub(super) struct TrustStore {
     /// The CA file to reload; `None` if the CAs never change.
     path: Option<PathBuf>,
     state: Mutex<State>,
@@ -50,16 +50,16 @@ pub(super) struct Authorities {
     subjects: Vec<DistinguishedName>,
 }
 
-impl Trust {
+impl TrustStore {
     /// Reads the CAs from a file, or those of the system.
-    pub(super) fn open(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
-        Trust::read(ca_file, Authorities::parse)
+    pub(super) fn open(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
+        TrustStore::read(ca_file, Authorities::parse)
     }
 
     /// Reads a CA bundle, or the system's CAs, for servers outside the cluster. One usable
     /// certificate in the file is enough.
-    pub(super) fn of_bundle(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
-        Trust::read(ca_file, |file, content| {
+    pub(super) fn of_bundle(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
+        TrustStore::read(ca_file, |file, content| {
             let blocks = pem::blocks(content).into_iter();
             let usable = Authorities::of(blocks.map(|block| block.der.into()).collect());
             if usable.certificates.is_empty() {
@@ -70,28 +70,31 @@ impl Trust {
         })
     }
 
-    fn read(ca_file: Option<&Path>, parse: Parser) -> Result<Trust, BadTls> {
-        let Some(path) = ca_file else { return Ok(Trust::new(None, Vec::new(), of_the_system())) };
+    fn read(ca_file: Option<&Path>, parse: Parser) -> Result<TrustStore, BadTls> {
+        let Some(path) = ca_file else {
+            return Ok(TrustStore::new(None, Vec::new(), system_authorities()));
+        };
         let file = TlsFile::at(path);
         let content = file.read()?;
         let authorities = parse(file, &content)?;
         warn_of_skipped_block(file, &content);
         // A pipe can be read only once.
-        let mut trust = Trust::new(path.is_file().then(|| path.to_owned()), content, authorities);
+        let mut trust =
+            TrustStore::new(path.is_file().then(|| path.to_owned()), content, authorities);
         trust.state.get_mut().parse = parse;
         Ok(trust)
     }
 
     /// Reads the CAs from PEM.
-    pub(super) fn of_pem(pem: &[u8]) -> Result<Trust, BadTls> {
+    pub(super) fn of_pem(pem: &[u8]) -> Result<TrustStore, BadTls> {
         let authorities = Authorities::parse(TlsFile::at(Path::new("the text")), pem)?;
-        Ok(Trust::new(None, Vec::new(), authorities))
+        Ok(TrustStore::new(None, Vec::new(), authorities))
     }
 
-    fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: Authorities) -> Trust {
+    fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: Authorities) -> TrustStore {
         let authorities = Arc::new(authorities);
         let state = State { parse: Authorities::parse, content: Ok(content), authorities };
-        Trust { path, state: Mutex::new(state) }
+        TrustStore { path, state: Mutex::new(state) }
     }
 
     /// Returns the CAs for a handshake that begins now.
@@ -182,7 +185,7 @@ fn warn_of_skipped_block(file: TlsFile<'_>, content: &[u8]) {
     }
 }
 
-fn of_the_system() -> Authorities {
+fn system_authorities() -> Authorities {
     let named = std::env::var_os("SSL_CERT_FILE");
     let named = named.as_deref().map(Path::new);
     let mut places = named.into_iter().chain(SYSTEM_BUNDLES.iter().map(Path::new));

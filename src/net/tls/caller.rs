@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
 
-use super::names::Names;
+use super::names::CertificateNames;
 use super::options::BadTls;
 use super::reverse;
 
@@ -17,9 +17,9 @@ use super::reverse;
 const LOOKUPS_MAX: usize = 4;
 
 /// Checks the names of a certificate against the peer's address.
-pub(super) async fn check(names: &Names, address: IpAddr) -> Result<(), BadTls> {
+pub(super) async fn check(names: &CertificateNames, address: IpAddr) -> Result<(), BadTls> {
     let address = address.to_canonical();
-    let Names { hosts, addresses, .. } = names;
+    let CertificateNames { hosts, addresses, .. } = names;
     if addresses.contains(&address) || addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! [`Pair`]: a certificate of this member and its key.
+//! [`CertKeyPair`]: a certificate of this member and its key.
 //!
 //! Both files are read for each handshake, so an operator can replace them without a
 //! restart. They are parsed only if they have changed, because that takes longer than
@@ -23,37 +23,37 @@ use super::{pem, private_key};
 
 /// A certificate and its private key, which are reloaded from their files when those change.
 #[derive(Debug)]
-pub(super) struct Pair {
+pub(super) struct CertKeyPair {
     cert_file: PathBuf,
     key_file: PathBuf,
-    parsed: Mutex<Option<Parsed>>,
+    parsed: Mutex<Option<ParsedPair>>,
 }
 
 /// The contents of the certificate file and the key file, and the pair parsed from them.
-struct Parsed {
+struct ParsedPair {
     cert: Vec<u8>,
     key: Vec<u8>,
     pair: Arc<CertifiedKey>,
 }
 
-impl std::fmt::Debug for Parsed {
+impl std::fmt::Debug for ParsedPair {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parsed").finish_non_exhaustive()
     }
 }
 
-impl Pair {
+impl CertKeyPair {
     /// Reads and validates the certificate file and the key file.
-    pub(super) fn open(cert_file: &Path, key_file: &Path) -> Result<Pair, BadTls> {
+    pub(super) fn open(cert_file: &Path, key_file: &Path) -> Result<CertKeyPair, BadTls> {
         let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
-        let pair = Pair { cert_file, key_file, parsed: Mutex::new(None) };
-        pair.now()?;
+        let pair = CertKeyPair { cert_file, key_file, parsed: Mutex::new(None) };
+        pair.load()?;
         Ok(pair)
     }
 
     /// Rereads both files and returns the current pair. A failure is also logged.
-    pub(super) fn renew(&self) -> Result<Arc<CertifiedKey>, BadTls> {
-        self.now().inspect_err(|error| {
+    pub(super) fn reload(&self) -> Result<Arc<CertifiedKey>, BadTls> {
+        self.load().inspect_err(|error| {
             let (cert, key) = (self.cert_file.display(), self.key_file.display());
             let (cert, key) = (cert.to_string(), key.to_string());
             tracing::warn!(
@@ -65,7 +65,7 @@ impl Pair {
         })
     }
 
-    fn now(&self) -> Result<Arc<CertifiedKey>, BadTls> {
+    fn load(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         let (cert_file, key_file) = (TlsFile::at(&self.cert_file), TlsFile::at(&self.key_file));
         let (cert, key) = (cert_file.read()?, key_file.read()?);
         let mut parsed = self.parsed.lock();
@@ -79,20 +79,20 @@ impl Pair {
         if let Some(why) = pem::skipped(&cert) {
             tracing::warn!("a block of a certificate file is ignored: {cert_file} {why}");
         }
-        *parsed = Some(Parsed { cert, key, pair: Arc::clone(&pair) });
+        *parsed = Some(ParsedPair { cert, key, pair: Arc::clone(&pair) });
         Ok(pair)
     }
 }
 
-impl ResolvesServerCert for Pair {
+impl ResolvesServerCert for CertKeyPair {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.now().ok()
+        self.load().ok()
     }
 }
 
-impl ResolvesClientCert for Pair {
+impl ResolvesClientCert for CertKeyPair {
     fn resolve(&self, _issuers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.renew().ok()
+        self.reload().ok()
     }
 
     fn has_certs(&self) -> bool {

@@ -15,7 +15,7 @@ use super::x509::Certificate;
 use super::{constraints, policies};
 
 /// The maximum number of candidate issuers tried for one certificate before it is rejected.
-const CANDIDATES_MAX: usize = 100;
+const ISSUER_CANDIDATES_MAX: usize = 100;
 
 /// An error for which rustls sends the alert `bad_certificate`.
 const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
@@ -74,12 +74,12 @@ pub(super) fn verify(
     let issuers = intermediates.iter().chain([&leaf]).map(|it| it.x509.issuer().as_raw());
     let roots = authorities.with_subjects(&issuers.collect::<Vec<_>>());
     let mut search =
-        Search { purpose, roots: &roots, intermediates: &intermediates, now, tried: 0 };
+        ChainSearch { purpose, roots: &roots, intermediates: &intermediates, now, tried: 0 };
     search.extend(&mut vec![&leaf])
 }
 
 /// A depth-first search for a chain that passes all checks.
-struct Search<'a> {
+struct ChainSearch<'a> {
     purpose: Purpose,
     roots: &'a [Certificate<'a>],
     intermediates: &'a [Certificate<'a>],
@@ -87,7 +87,7 @@ struct Search<'a> {
     tried: usize,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ChainSearch<'a> {
     /// Tries every issuer of the last certificate of a chain, which begins with the leaf.
     fn extend(&mut self, chain: &mut Vec<&'a Certificate<'a>>) -> Result<(), Refusal> {
         let last = chain[chain.len() - 1];
@@ -101,7 +101,7 @@ impl<'a> Search<'a> {
                 continue;
             }
             self.tried += 1;
-            if self.tried > CANDIDATES_MAX {
+            if self.tried > ISSUER_CANDIDATES_MAX {
                 return Err(Refusal::bad("x509: the chain has too many possible issuers"));
             }
             let Err(why) = self.try_issuer(chain, issuer, is_root) else { return Ok(()) };

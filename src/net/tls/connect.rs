@@ -15,9 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::authorities::Trust;
-use super::certificate::Pair;
-use super::names::Allowed;
+use super::authorities::TrustStore;
+use super::certificate::CertKeyPair;
+use super::names::AllowedNames;
 use super::options::{BadTls, TlsOptions};
 use super::verifier::Verifier;
 
@@ -27,8 +27,8 @@ pub struct ClientTls {
     /// The rustls configuration that all handshakes share. Each handshake gets its own verifier.
     config: Arc<ClientConfig>,
     /// The CAs that server certificates are verified against; `None` trusts all servers.
-    trust: Option<Arc<Trust>>,
-    allowed: Allowed,
+    trust: Option<Arc<TrustStore>>,
+    allowed: AllowedNames,
     /// The name to verify in every server's certificate, instead of the URL's host.
     name: Option<Arc<str>>,
 }
@@ -41,7 +41,7 @@ impl ClientTls {
     pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
         let trust = match options.trusts_all {
             true => None,
-            false => Some(Trust::open(options.ca_file.as_deref())?),
+            false => Some(TrustStore::open(options.ca_file.as_deref())?),
         };
         ClientTls::with_trust(options, trust)
     }
@@ -52,7 +52,7 @@ impl ClientTls {
     /// # Errors
     /// The PEM text contains no certificate.
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
-        let trust = authority.map(Trust::of_pem).transpose()?;
+        let trust = authority.map(TrustStore::of_pem).transpose()?;
         ClientTls::with_trust(&TlsOptions::default(), trust)
     }
 
@@ -60,12 +60,12 @@ impl ClientTls {
     /// CAs. Certificates in the bundle that cannot be parsed are skipped.
     #[doc(hidden)]
     pub fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
-        ClientTls::with_trust(&TlsOptions::default(), Some(Trust::of_bundle(ca_file)?))
+        ClientTls::with_trust(&TlsOptions::default(), Some(TrustStore::of_bundle(ca_file)?))
     }
 
-    fn with_trust(options: &TlsOptions, trust: Option<Trust>) -> Result<ClientTls, BadTls> {
-        let allowed = Allowed::of(options);
-        let verifier = Verifier::new(trust.as_ref().map(Trust::current), allowed.clone());
+    fn with_trust(options: &TlsOptions, trust: Option<TrustStore>) -> Result<ClientTls, BadTls> {
+        let allowed = AllowedNames::of(options);
+        let verifier = Verifier::new(trust.as_ref().map(TrustStore::current), allowed.clone());
         let builder = ClientConfig::builder_with_provider(Arc::new(options.provider()))
             .with_protocol_versions(&options.versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?
@@ -78,7 +78,7 @@ impl ClientTls {
         let mut config = if cert.as_os_str().is_empty() {
             builder.with_no_client_auth()
         } else {
-            builder.with_client_cert_resolver(Arc::new(Pair::open(cert, key)?))
+            builder.with_client_cert_resolver(Arc::new(CertKeyPair::open(cert, key)?))
         };
         // A resumed session would skip the check against the current CAs.
         config.resumption = Resumption::disabled();
@@ -107,7 +107,7 @@ impl ClientTls {
     {
         let name = ServerName::try_from(self.name.as_deref().unwrap_or(host).to_owned());
         let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-        let authorities = self.trust.as_deref().map(Trust::current);
+        let authorities = self.trust.as_deref().map(TrustStore::current);
         let verifier = Arc::new(Verifier::new(authorities, self.allowed.clone()));
         let mut config = ClientConfig::clone(&self.config);
         config.dangerous().set_certificate_verifier(verifier.clone());

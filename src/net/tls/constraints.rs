@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use x509_parser::extensions::GeneralName;
 
-use super::structure::{Base, Constraints};
+use super::structure::{Constraints, NameConstraint};
 use super::syntax::{is_domain, mailbox, uri_host};
 use super::x509::Certificate;
 
@@ -32,7 +32,7 @@ fn permits(constraints: &Constraints<'_>, name: &GeneralName<'_>) -> bool {
         _ => Some(""),
     };
     let Some(domain) = domain.filter(|domain| is_domain(domain)) else { return false };
-    let results = |bases: &[Base<'_>], is_exclusion: bool| -> Vec<bool> {
+    let results = |bases: &[NameConstraint<'_>], is_exclusion: bool| -> Vec<bool> {
         bases.iter().filter_map(|base| covers(*base, name, domain, is_exclusion)).collect()
     };
     let permitted = results(&constraints.permitted, false);
@@ -43,24 +43,24 @@ fn permits(constraints: &Constraints<'_>, name: &GeneralName<'_>) -> bool {
 /// Whether the constraint `base` covers `name`, whose domain part is `domain`; `None` if the
 /// constraint is for another kind of name.
 fn covers(
-    base: Base<'_>,
+    base: NameConstraint<'_>,
     name: &GeneralName<'_>,
     domain: &str,
     is_exclusion: bool,
 ) -> Option<bool> {
     Some(match (base, name) {
-        (Base::Network(network, mask), GeneralName::IPAddress(address)) => {
+        (NameConstraint::Network(network, mask), GeneralName::IPAddress(address)) => {
             network.len() == address.len()
                 && (is_exclusion || is_mapped(network) == is_mapped(address))
                 && (0..address.len()).all(|i| (address[i] ^ network[i]) & mask[i] == 0)
         }
-        (Base::Email(base), GeneralName::RFC822Name(address)) if base.contains('@') => {
+        (NameConstraint::Email(base), GeneralName::RFC822Name(address)) if base.contains('@') => {
             let both = mailbox(base).zip(mailbox(address));
             both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
         }
-        (Base::Dns(base), GeneralName::DNSName(_))
-        | (Base::Email(base), GeneralName::RFC822Name(_))
-        | (Base::Uri(base), GeneralName::URI(_)) => {
+        (NameConstraint::Dns(base), GeneralName::DNSName(_))
+        | (NameConstraint::Email(base), GeneralName::RFC822Name(_))
+        | (NameConstraint::Uri(base), GeneralName::URI(_)) => {
             let (base, domain) = (base.to_ascii_lowercase(), domain.to_ascii_lowercase());
             let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
             // A wildcard is excluded if it can stand for an excluded name.

@@ -14,11 +14,11 @@ use super::options::BadTls;
 use super::{pem, structure};
 
 /// The size limit of a revocation list: about half a million entries.
-const BYTES_MAX: u64 = 32 << 20;
+const CRL_BYTES_MAX: u64 = 32 << 20;
 
 /// Fails if any of the client's certificates is in the revocation list in `file`.
 pub(super) fn check(file: TlsFile<'_>, shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
-    check_in(file, &file.read_up_to(BYTES_MAX)?, shown)
+    check_in(file, &file.read_up_to(CRL_BYTES_MAX)?, shown)
 }
 
 fn check_in(file: TlsFile<'_>, der: &[u8], shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {

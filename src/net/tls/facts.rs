@@ -3,7 +3,7 @@
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
-use super::names::Names;
+use super::names::CertificateNames;
 use super::options::BadTls;
 use super::pem::certificates;
 use super::signature::{PublicKey, Scheme};
@@ -41,7 +41,7 @@ impl CertificateFacts {
         let validity = certificate.validity();
         let (not_before, not_after) =
             (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let Names { common, hosts, addresses } = Names::of(&der);
+        let CertificateNames { common, hosts, addresses } = CertificateNames::of(&der);
         let addresses = addresses.iter().map(ToString::to_string);
         let hosts = hosts.into_iter().chain(addresses).collect();
         Ok(CertificateFacts { common_name: common, hosts, not_before, not_after, der })

@@ -19,7 +19,7 @@ const X25519_BYTES: usize = 32;
 pub(super) struct X25519MlKem768;
 
 /// The keys of a client that waits for the server's key share.
-struct Offer {
+struct ClientKeyExchange {
     ml_kem: DecapsulationKey,
     x25519: Box<dyn ActiveKeyExchange>,
     share: Vec<u8>,
@@ -30,7 +30,7 @@ impl SupportedKxGroup for X25519MlKem768 {
         let x25519 = X25519.start()?;
         let ml_kem = DecapsulationKey::generate_from_rng(&mut UnwrapErr(SysRng));
         let share = [ml_kem.encapsulation_key().to_bytes().as_slice(), x25519.pub_key()].concat();
-        Ok(Box::new(Offer { ml_kem, x25519, share }))
+        Ok(Box::new(ClientKeyExchange { ml_kem, x25519, share }))
     }
 
     fn start_and_complete(&self, client_share: &[u8]) -> Result<CompletedKeyExchange, Error> {
@@ -54,7 +54,7 @@ impl SupportedKxGroup for X25519MlKem768 {
     }
 }
 
-impl ActiveKeyExchange for Offer {
+impl ActiveKeyExchange for ClientKeyExchange {
     fn complete(self: Box<Self>, server_share: &[u8]) -> Result<SharedSecret, Error> {
         let (ciphertext, point) = split(server_share)?;
         let (secret, x25519) = (self.ml_kem.decapsulate(ciphertext), self.x25519.complete(point)?);

@@ -59,7 +59,7 @@ mod x509;
 pub use self::accept::Tls;
 pub use self::accept::is_handshake;
 pub use self::acceptance::CERTIFICATE_REFUSED;
-pub(crate) use self::acceptance::{await_acceptance, name_refusal};
+pub(crate) use self::acceptance::{await_acceptance, explain_certificate_alert};
 pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
 pub use self::facts::certified_key;
@@ -67,6 +67,10 @@ pub use self::names::common_name;
 pub use self::options::{BadTls, TlsOptions, TlsVersion};
 pub use self::pem::blocks as pem_blocks;
 pub use self::revocations::Verdict;
-pub use self::revocations::{OnRevoked, Revocations, Revoked};
+pub use self::revocations::{OnRevoked, Revocations, RevokedCertificate};
 #[cfg(any(test, feature = "testing"))]
 pub use self::testing::Authority;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::RevokedCertificate as Revoked;

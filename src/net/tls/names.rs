@@ -14,7 +14,7 @@ use super::pem;
 
 /// The common name and the subject alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Names {
+pub(super) struct CertificateNames {
     /// The common name; the last one, if there are several, as in Go.
     pub(super) common: String,
     /// The DNS names among the subject alternative names.
@@ -32,18 +32,19 @@ pub fn common_name(cert_file: &Path) -> Result<String, BadTls> {
     let content = file.read()?;
     let first = pem::certificates(&content).next();
     let none = || file.error("there is no certificate in it", &pem::describe(&content));
-    Ok(Names::of(&first.ok_or_else(none)?).common)
+    Ok(CertificateNames::of(&first.ok_or_else(none)?).common)
 }
 
-impl Names {
+impl CertificateNames {
     /// Reads the names; a malformed certificate has none.
-    pub(super) fn of(certificate: &[u8]) -> Names {
+    pub(super) fn of(certificate: &[u8]) -> CertificateNames {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
-            return Names::default();
+            return CertificateNames::default();
         };
         let common = certificate.subject().iter_common_name().last();
-        let common = common.and_then(|name| text(name.attr_value())).unwrap_or_default();
-        let mut names = Names { common, ..Names::default() };
+        let common =
+            common.and_then(|name| decode_attribute(name.attr_value())).unwrap_or_default();
+        let mut names = CertificateNames { common, ..CertificateNames::default() };
         let others = certificate.subject_alternative_name().ok().flatten();
         for name in others.iter().flat_map(|others| &others.value.general_names) {
             match name {
@@ -77,16 +78,16 @@ impl Names {
 
 /// An allow list of common names and host names. A certificate must match one of them.
 #[derive(Clone, Debug)]
-pub(super) struct Allowed {
+pub(super) struct AllowedNames {
     common: Vec<String>,
     hosts: Vec<String>,
 }
 
-impl Allowed {
+impl AllowedNames {
     /// Builds the allow list from `allowed_names` and `allowed_hosts`.
-    pub(super) fn of(options: &TlsOptions) -> Allowed {
+    pub(super) fn of(options: &TlsOptions) -> AllowedNames {
         let TlsOptions { allowed_names, allowed_hosts, .. } = options;
-        Allowed { common: allowed_names.clone(), hosts: allowed_hosts.clone() }
+        AllowedNames { common: allowed_names.clone(), hosts: allowed_hosts.clone() }
     }
 
     /// Whether a certificate has an allowed name. An empty allow list allows all certificates.
@@ -94,14 +95,14 @@ impl Allowed {
         if self.common.is_empty() && self.hosts.is_empty() {
             return true;
         }
-        let names = Names::of(certificate);
+        let names = CertificateNames::of(certificate);
         self.common.contains(&names.common) || self.hosts.iter().any(|host| names.has(host))
     }
 }
 
 /// Decodes an attribute of a subject or an issuer, if it has one of the string types that etcd
 /// reads.
-pub(super) fn text(value: &Any<'_>) -> Option<String> {
+pub(super) fn decode_attribute(value: &Any<'_>) -> Option<String> {
     let bytes = value.data;
     let only = |is_allowed: fn(&u8) -> bool| {
         bytes.iter().all(is_allowed).then(|| String::from_utf8_lossy(bytes).into_owned())
@@ -169,14 +170,14 @@ mod tests {
 
     #[test]
     fn an_address_is_no_host_name() {
-        let names = Names {
+        let names = CertificateNames {
             common: "c".to_owned(),
             hosts: vec!["127.0.0.2".to_owned()],
             addresses: vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()],
         };
         assert!(names.has("127.0.0.1") && names.has("[::1]") && names.has("::1"));
         assert!(!names.has("127.0.0.2") && !names.has("c"));
-        assert_eq!(Names::of(b"no certificate"), Names::default());
+        assert_eq!(CertificateNames::of(b"no certificate"), CertificateNames::default());
         assert_eq!(address(&[1, 2, 3]), None);
     }
 }

@@ -76,7 +76,7 @@ pub enum TlsVersion {
 pub struct BadTls(pub(super) String);
 
 /// The cipher suite names that Go programs accept. The TLS 1.3 suites are always enabled.
-const NAMES: &[&str] = &[
+const CIPHER_SUITE_NAMES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
@@ -129,7 +129,7 @@ impl TlsOptions {
     /// # Errors
     /// A name is unknown.
     pub fn check_suites(names: &[String]) -> Result<(), BadTls> {
-        match names.iter().find(|name| !NAMES.contains(&name.as_str())) {
+        match names.iter().find(|name| !CIPHER_SUITE_NAMES.contains(&name.as_str())) {
             Some(name) => Err(BadTls(format!("unexpected TLS cipher suite {name:?}"))),
             None => Ok(()),
         }
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn suites_are_named_as_in_go() {
         let check = |name: &str| TlsOptions::check_suites(&[name.to_owned()]);
-        assert!(NAMES.iter().all(|name| check(name).is_ok()));
+        assert!(CIPHER_SUITE_NAMES.iter().all(|name| check(name).is_ok()));
         let unknown = check("TLS_NONSENSE").unwrap_err();
         assert_eq!(unknown.to_string(), "unexpected TLS cipher suite \"TLS_NONSENSE\"");
         assert!(check("TLS13_AES_128_GCM_SHA256").is_err() && check("").is_err());

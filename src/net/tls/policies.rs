@@ -11,7 +11,7 @@ use x509_parser::extensions::ParsedExtension;
 use super::x509::Certificate;
 
 /// The OID 2.5.29.32.0, which stands for every policy.
-const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
+const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
 type Policies<'a> = BTreeSet<&'a [u8]>;
 
@@ -28,7 +28,7 @@ struct Extensions<'a> {
 
 /// Whether a chain, ordered from the leaf to the CA, meets its certificate policy requirements.
 pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
-    let mut expected = Policies::from([ANY]);
+    let mut expected = Policies::from([ANY_POLICY]);
     // The number of certificates until each restriction applies.
     let (mut explicit, mut mapping, mut any) = (u32::MAX, u32::MAX, u32::MAX);
     // The extensions of the trusted CA do not count.
@@ -37,19 +37,24 @@ pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
         let x509 = &certificate.x509;
         let is_self_issued = depth > 0 && x509.subject().as_raw() == x509.issuer().as_raw();
         let mut valid = own.policies.clone();
-        valid.retain(|it| *it != ANY && (expected.contains(it) || expected.contains(ANY)));
-        if own.policies.contains(ANY) && (any > 0 || is_self_issued) {
+        valid.retain(|it| {
+            *it != ANY_POLICY && (expected.contains(it) || expected.contains(ANY_POLICY))
+        });
+        if own.policies.contains(ANY_POLICY) && (any > 0 || is_self_issued) {
             valid.extend(&expected);
         }
         if depth == 0 {
             return !valid.is_empty() || explicit > 1 && own.require_explicit != Some(0);
         }
-        if mapping > 0 && own.mappings.iter().any(|(from, to)| *from == ANY || *to == ANY) {
+        if mapping > 0
+            && own.mappings.iter().any(|(from, to)| *from == ANY_POLICY || *to == ANY_POLICY)
+        {
             return false;
         }
         expected = valid.clone();
         expected.retain(|policy| own.mappings.iter().all(|(from, _)| from != policy));
-        let applies = |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY));
+        let applies =
+            |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY_POLICY));
         expected.extend(own.mappings.iter().filter(|(from, _)| applies(from)).map(|(_, to)| *to));
         let count_down = |left: u32, limit: Option<u32>| {
             left.saturating_sub(u32::from(!is_self_issued)).min(limit.unwrap_or(u32::MAX))

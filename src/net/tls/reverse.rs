@@ -17,7 +17,7 @@ const HOSTS_BYTES_MAX: u64 = 16 << 20;
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type of a PTR record.
-const POINTER: u16 = 12;
+const PTR_RECORD_TYPE: u16 = 12;
 
 /// Returns the names of an address, without final dots.
 pub(super) async fn lookup(address: IpAddr) -> io::Result<Vec<String>> {
@@ -26,8 +26,8 @@ pub(super) async fn lookup(address: IpAddr) -> io::Result<Vec<String>> {
     if !names.is_empty() {
         return Ok(names);
     }
-    let servers = NameServers::of_system().within(SERVER_TIMEOUT);
-    servers.ask(&reversed(address), POINTER, names_in_response).await
+    let servers = NameServers::of_system().with_timeout_max(SERVER_TIMEOUT);
+    servers.ask(&reversed(address), PTR_RECORD_TYPE, names_in_response).await
 }
 
 fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
@@ -56,7 +56,7 @@ fn reversed(address: IpAddr) -> String {
 
 /// Returns the names in the PTR records of a response; `None` if it is malformed.
 fn names_in_response(response: &[u8]) -> Option<Vec<String>> {
-    Some(records::<0>(response, POINTER)?.into_iter().map(|(_, name)| name).collect())
+    Some(records::<0>(response, PTR_RECORD_TYPE)?.into_iter().map(|(_, name)| name).collect())
 }
 
 #[cfg(test)]

@@ -19,10 +19,10 @@ use crate::filter::{Filter, Filtered};
 
 /// A request extension that marks the connection's client certificate as revoked.
 #[derive(Clone, Copy, Debug)]
-pub struct Revoked;
+pub struct RevokedCertificate;
 
 /// The most certificates kept for [`Revocations::take_seen`]; further ones are not recorded.
-const SEEN_MAX: usize = 1000;
+const SEEN_CERTIFICATES_MAX: usize = 1000;
 
 /// The minimum interval between logged rejections: a rejected client usually retries at once.
 const LOG_EVERY: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub struct Revocations(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     rule: Option<Rule>,
-    open: BTreeMap<u64, Arc<Open>>,
+    open: BTreeMap<u64, Arc<OpenConnection>>,
     last_number: u64,
     /// The certificates accepted since the last `take_seen`, by serial number.
     seen: BTreeMap<Vec<u8>, CertificateFacts>,
@@ -45,7 +45,7 @@ struct State {
 }
 
 /// An open connection's client certificate, and the means to abort the connection on revocation.
-struct Open {
+struct OpenConnection {
     certificate: CertificateFacts,
     is_revoked: AtomicBool,
     waker: AtomicWaker,
@@ -75,7 +75,7 @@ pub enum Verdict {
 pub struct Registration {
     revocations: Revocations,
     number: u64,
-    open: Arc<Open>,
+    open: Arc<OpenConnection>,
 }
 
 impl Revocations {
@@ -123,11 +123,11 @@ impl Revocations {
             }
             return Verdict::Revoked(on_revoked);
         }
-        if state.seen.len() < SEEN_MAX {
+        if state.seen.len() < SEEN_CERTIFICATES_MAX {
             state.seen.entry(serial).or_insert_with(|| certificate.clone());
         }
         let (is_revoked, waker) = (AtomicBool::new(false), AtomicWaker::new());
-        let open = Arc::new(Open { certificate, is_revoked, waker });
+        let open = Arc::new(OpenConnection { certificate, is_revoked, waker });
         state.last_number += 1;
         let number = state.last_number;
         state.open.insert(number, Arc::clone(&open));

@@ -17,20 +17,20 @@ const ADDRESS: u8 = 0x87;
 const CONSTRUCTED: u8 = 0x20;
 
 /// The tags of the UTF8, Numeric, Printable, T61, IA5 and BMP strings.
-const STRINGS: [u8; 6] = [0x0c, 0x12, 0x13, 0x14, 0x16, 0x1e];
+const STRING_TAGS: [u8; 6] = [0x0c, 0x12, 0x13, 0x14, 0x16, 0x1e];
 
 const AUTHORITY_INFO_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
 /// The name constraints of a CA.
 #[derive(Debug)]
 pub(super) struct Constraints<'a> {
-    pub(super) permitted: Vec<Base<'a>>,
-    pub(super) excluded: Vec<Base<'a>>,
+    pub(super) permitted: Vec<NameConstraint<'a>>,
+    pub(super) excluded: Vec<NameConstraint<'a>>,
 }
 
 /// One name constraint: the base of a permitted or excluded subtree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Base<'a> {
+pub(super) enum NameConstraint<'a> {
     Dns(&'a str),
     Email(&'a str),
     Uri(&'a str),
@@ -94,7 +94,7 @@ fn name(input: &mut Der<'_>) -> Option<()> {
     let attribute = |set: &mut Der<'_>| {
         let mut attribute = set.read(SEQUENCE)?;
         attribute.oid()?;
-        STRINGS.contains(&attribute.any()?.0).then_some(())
+        STRING_TAGS.contains(&attribute.any()?.0).then_some(())
     };
     input.read(SEQUENCE)?.all(|sets| sets.read(SET)?.all(attribute)).map(drop)
 }
@@ -195,19 +195,22 @@ pub(super) fn name_constraints(value: &[u8]) -> Option<Constraints<'_>> {
         .then_some(Constraints { permitted, excluded })
 }
 
-fn base<'a>(subtrees: &mut Der<'a>) -> Option<Base<'a>> {
+fn base<'a>(subtrees: &mut Der<'a>) -> Option<NameConstraint<'a>> {
     let (tag, Der(base)) = subtrees.read(SEQUENCE)?.any()?;
     let is_email = |it: &&str| if it.contains('@') { mailbox(it).is_some() } else { is_base(it) };
     match tag {
-        DNS => ascii(base).filter(|it| is_base(it)).map(Base::Dns),
-        EMAIL => ascii(base).filter(is_email).map(Base::Email),
-        URI => ascii(base).filter(|it| is_base(it) && it.parse::<IpAddr>().is_err()).map(Base::Uri),
+        DNS => ascii(base).filter(|it| is_base(it)).map(NameConstraint::Dns),
+        EMAIL => ascii(base).filter(is_email).map(NameConstraint::Email),
+        URI => ascii(base)
+            .filter(|it| is_base(it) && it.parse::<IpAddr>().is_err())
+            .map(NameConstraint::Uri),
         ADDRESS => {
             let (network, mask) = base.split_at(base.len() / 2);
             let bits = mask.iter().flat_map(|byte| (0..8).map(move |at| (byte << at) & 0x80));
             let is_prefix = bits.skip_while(|bit| *bit != 0).all(|bit| bit == 0);
-            ([8, 32].contains(&base.len()) && is_prefix).then_some(Base::Network(network, mask))
+            ([8, 32].contains(&base.len()) && is_prefix)
+                .then_some(NameConstraint::Network(network, mask))
         }
-        _ => Some(Base::Other),
+        _ => Some(NameConstraint::Other),
     }
 }

@@ -13,7 +13,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use super::authorities::Authorities;
 use super::chain::{self, Purpose, Refusal};
-use super::names::{Allowed, Names};
+use super::names::{AllowedNames, CertificateNames};
 use super::signature::HANDSHAKE_SCHEMES;
 use super::x509::Certificate;
 
@@ -22,14 +22,14 @@ use super::x509::Certificate;
 pub(super) struct Verifier {
     /// The trusted CAs. `None` accepts any certificate whose private key the other side holds.
     authorities: Option<Arc<Authorities>>,
-    allowed: Allowed,
+    allowed: AllowedNames,
     /// The reason why the certificate was rejected. A rustls error carries only the alert, no text.
     refusal: OnceLock<String>,
 }
 
 impl Verifier {
     /// Makes the verifier of one handshake.
-    pub(super) fn new(authorities: Option<Arc<Authorities>>, allowed: Allowed) -> Verifier {
+    pub(super) fn new(authorities: Option<Arc<Authorities>>, allowed: AllowedNames) -> Verifier {
         Verifier { authorities, allowed, refusal: OnceLock::new() }
     }
 
@@ -60,7 +60,7 @@ impl Verifier {
         let verdict =
             chain::verify(leaf, purpose, intermediates, authorities, now).and_then(|()| {
                 let Some(host) = host else { return Ok(()) };
-                let names = Names::of(leaf);
+                let names = CertificateNames::of(leaf);
                 if names.has(host) { Ok(()) } else { Err(Refusal::bad(names.mismatch(host))) }
             });
         if let Err(Refusal { alert, text }) = verdict {

@@ -1,4 +1,4 @@
-//! [`words`]: why a handshake failed, in the words of Go's TLS library.
+//! [`handshake_error_text`]: why a handshake failed, in the words of Go's TLS library.
 //!
 //! Operators look for these words in the log of an etcd: they are in its guides, and in its
 //! end-to-end tests.
@@ -8,10 +8,10 @@ use std::io;
 use rustls::{AlertDescription, Error};
 
 /// Formats a handshake error for the log, with Go's wording for received TLS alerts.
-pub(super) fn words(error: &io::Error) -> String {
+pub(super) fn handshake_error_text(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
-        Some(Error::AlertReceived(alert)) => match of_alert(*alert) {
+        Some(Error::AlertReceived(alert)) => match alert_text(*alert) {
             Some(words) => format!("remote error: tls: {words}"),
             None => format!("remote error: tls: alert({})", u8::from(*alert)),
         },
@@ -20,7 +20,7 @@ pub(super) fn words(error: &io::Error) -> String {
 }
 
 /// Returns Go's text for the alerts about certificates and versions; `None` for other alerts.
-fn of_alert(alert: AlertDescription) -> Option<&'static str> {
+fn alert_text(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::HandshakeFailure => "handshake failure",
         AlertDescription::BadCertificate => "bad certificate",
@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn a_refused_certificate_is_told_as_by_go() {
-        let say = |error: Error| words(&io::Error::new(io::ErrorKind::InvalidData, error));
+        let say =
+            |error: Error| handshake_error_text(&io::Error::new(io::ErrorKind::InvalidData, error));
         let alert = |alert| say(Error::AlertReceived(alert));
         assert_eq!(alert(AlertDescription::BadCertificate), "remote error: tls: bad certificate");
         assert_eq!(alert(AlertDescription::RecordOverflow), "remote error: tls: alert(22)");

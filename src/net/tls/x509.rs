@@ -12,14 +12,14 @@ use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::X509Version;
 
-use super::names::text;
+use super::names::decode_attribute;
 use super::signature::PublicKey;
-use super::structure::{self, Base, Constraints};
+use super::structure::{self, Constraints, NameConstraint};
 
 /// The last arc of the OIDs below 2.5.29 of the extensions that decide whether a chain is valid:
 /// key usage, alternative names, basic constraints, name constraints, policies, policy mappings,
 /// policy constraints, extended key usage, inhibit anyPolicy.
-const ENFORCED: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
+const ENFORCED_EXTENSION_ARCS: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
 
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
 
@@ -145,7 +145,7 @@ fn check_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
         return Err("malformed signature");
     }
     let mut attributes = x509.subject().iter_attributes().chain(x509.issuer().iter_attributes());
-    if attributes.any(|attribute| text(attribute.attr_value()).is_none()) {
+    if attributes.any(|attribute| decode_attribute(attribute.attr_value()).is_none()) {
         return Err("invalid RDNSequence: invalid attribute value");
     }
     Ok(())
@@ -169,7 +169,7 @@ fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
 }
 
 fn is_enforced(extension: &X509Extension<'_>) -> bool {
-    matches!(extension.oid.as_bytes(), [0x55, 0x1d, arc] if ENFORCED.contains(arc))
+    matches!(extension.oid.as_bytes(), [0x55, 0x1d, arc] if ENFORCED_EXTENSION_ARCS.contains(arc))
 }
 
 fn is_handled(extension: &X509Extension<'_>) -> bool {
@@ -184,8 +184,9 @@ fn is_handled(extension: &X509Extension<'_>) -> bool {
     };
     if extension.oid.as_bytes() == NAME_CONSTRAINTS {
         let found = structure::name_constraints(extension.value);
-        return found
-            .is_some_and(|it| ![it.permitted, it.excluded].concat().contains(&Base::Other));
+        return found.is_some_and(|it| {
+            ![it.permitted, it.excluded].concat().contains(&NameConstraint::Other)
+        });
     }
     match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),

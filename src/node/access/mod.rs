@@ -31,7 +31,7 @@ mod rotate;
 mod routes;
 pub(super) mod wire;
 
-pub(super) use others::{is_current, laggards};
+pub(super) use others::{supports_revocation, wait_for_enforcement};
 pub(super) use replicate::{prepare, run, sync};
 pub(super) use restored::SnapshotAccess;
-pub(super) use routes::{SUCCESSORS, for_admin, for_join_port, for_members};
+pub(super) use routes::{SUCCESSORS_ROUTE, admin_router, join_port_router, peer_router};

@@ -5,17 +5,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::wire::{Cause, Laggard};
+use super::wire::{LagCause, LaggingMember};
 use crate::context::node::NodeContext;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The peer port route that returns the hash of the revocations that the node enforces.
-pub(super) const DIGEST: &str = "/kat/access";
+pub(super) const DIGEST_ROUTE: &str = "/kat/access";
 
 /// The peer port route that exists only on nodes which replace their key in a CA rotation. It
 /// returns `false` while the member is stuck.
-pub(super) const REPLACES_KEY: &str = "/kat/access/replaces-key";
+pub(super) const REPLACES_KEY_ROUTE: &str = "/kat/access/replaces-key";
 
 /// The timeout for a member's response. `ENFORCE_WITHIN` is the time to enforce a new revocation.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -23,64 +23,71 @@ const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
 /// Returns the hash of the revocations that a member enforces, or why the hash is unavailable.
-pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Cause> {
+pub(super) async fn revocation_digest(
+    local: &NodeContext,
+    member: u64,
+) -> Result<String, LagCause> {
     if member == local.replica.identity().member.0 {
         return Ok(local.access.digest());
     }
-    read(local, member, DIGEST).await
+    read(local, member, DIGEST_ROUTE).await
 }
 
 /// Checks that a member can take part in a CA rotation. Release 0.2.0 would keep its node key.
-pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), Cause> {
+pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), LagCause> {
     let answer = match member == local.replica.identity().member.0 {
         true => can_rotate(local),
-        false => read(local, member, REPLACES_KEY).await?,
+        false => read(local, member, REPLACES_KEY_ROUTE).await?,
     };
-    if answer == "true" { Ok(()) } else { Err(Cause::Stuck) }
+    if answer == "true" { Ok(()) } else { Err(LagCause::Stuck) }
 }
 
-/// Returns this node's response on [`REPLACES_KEY`]: `true` unless its member is stuck.
+/// Returns this node's response on [`REPLACES_KEY_ROUTE`]: `true` unless its member is stuck.
 pub(super) fn can_rotate(local: &NodeContext) -> String {
     local.replica.stall().is_none().to_string()
 }
 
-async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, Cause> {
+async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, LagCause> {
     match timeout(ANSWER_WITHIN, local.peers.page(MemberId(member), path)).await {
         Ok(Ok(Some(text))) => Ok(String::from_utf8_lossy(&text).into_owned()),
-        Ok(Ok(None)) => Err(Cause::OldVersion),
-        Ok(Err(_)) | Err(_) => Err(Cause::Silent),
+        Ok(Ok(None)) => Err(LagCause::OldVersion),
+        Ok(Err(_)) | Err(_) => Err(LagCause::Silent),
     }
 }
 
 /// Returns whether a member responds, and runs a version that moves its keys aside when it is
 /// removed.
-pub(crate) async fn is_current(local: &NodeContext, member: u64) -> bool {
-    ask(local, member).await.is_ok()
+pub(crate) async fn supports_revocation(local: &NodeContext, member: u64) -> bool {
+    revocation_digest(local, member).await.is_ok()
 }
 
 /// Waits until all members enforce this node's revocations. Returns the members that are
 /// unreachable, too old, or still do not enforce them at the timeout.
-pub(crate) async fn laggards(local: &NodeContext) -> Vec<Laggard> {
+pub(crate) async fn wait_for_enforcement(local: &NodeContext) -> Vec<LaggingMember> {
     let deadline = Instant::now() + ENFORCE_WITHIN;
     let members = local.replica.reader().members();
     let waits = members.iter().map(|member| wait_for(local, member, deadline));
     join_all(waits).await.into_iter().flatten().collect()
 }
 
-async fn wait_for(local: &NodeContext, member: &Member, deadline: Instant) -> Option<Laggard> {
+async fn wait_for(
+    local: &NodeContext,
+    member: &Member,
+    deadline: Instant,
+) -> Option<LaggingMember> {
     loop {
-        match ask(local, member.id).await {
+        match revocation_digest(local, member.id).await {
             Ok(digest) if digest == local.access.digest() => return None,
             Ok(_) if Instant::now() < deadline => sleep(ASK_EVERY).await,
-            Ok(_) => return Some(laggard(member, Cause::Slow)),
+            Ok(_) => return Some(laggard(member, LagCause::Slow)),
             Err(cause) => return Some(laggard(member, cause)),
         }
     }
 }
 
-pub(super) fn laggard(member: &Member, cause: Cause) -> Laggard {
+pub(super) fn laggard(member: &Member, cause: LagCause) -> LaggingMember {
     let name = if member.name.is_empty() { id(member) } else { member.name.clone() };
-    Laggard { name, cause }
+    LaggingMember { name, cause }
 }
 
 /// Formats a member's id in hexadecimal, as the certificate ledger stores it.

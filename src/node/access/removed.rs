@@ -10,7 +10,7 @@ use jiff::Timestamp;
 
 use super::others::id;
 use crate::context::node::NodeContext;
-use crate::pki::{KnownNode, Pki, RemovedNode, Saved};
+use crate::pki::{AccessFile, KnownNode, Pki, RemovedNode};
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 use kat_upkeep::succession::is_continued;
@@ -44,7 +44,7 @@ fn was_removed(local: &NodeContext, id: &str) -> bool {
 
 /// Returns whether a removed member was replaced by a new member on the same node, which keeps
 /// using the node's keys.
-fn lives_on(local: &NodeContext, id: &str) -> bool {
+fn has_successor(local: &NodeContext, id: &str) -> bool {
     let reader = local.replica.reader();
     let continues = |id| is_continued(MemberId(id), &reader.members(), &reader.removed_members());
     u64::from_str_radix(id, 16).is_ok_and(continues)
@@ -76,7 +76,9 @@ pub(super) fn revoke(
         let (gone, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
             nodes.into_iter().partition(|(id, _)| was_removed(local, id));
         for (id, node) in gone {
-            if saved.members.remove(&id).is_some() && !node.name.is_empty() && !lives_on(local, &id)
+            if saved.members.remove(&id).is_some()
+                && !node.name.is_empty()
+                && !has_successor(local, &id)
             {
                 add_revocation(saved, id, node.name, &staying, now);
             }
@@ -85,7 +87,7 @@ pub(super) fn revoke(
 }
 
 fn add_revocation(
-    saved: &mut Saved,
+    saved: &mut AccessFile,
     id: String,
     name: String,
     staying: &BTreeMap<String, KnownNode>,
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     /// Removes the node `a` with the id 1 at a time, while nodes of these names and keys stay.
-    fn remove(saved: &mut Saved, at: i64, staying: &[(&str, Option<&str>)]) -> RemovedNode {
+    fn remove(saved: &mut AccessFile, at: i64, staying: &[(&str, Option<&str>)]) -> RemovedNode {
         let node = |(id, (name, key)): (u64, &(&str, Option<&str>))| {
             (id.to_string(), KnownNode { name: (*name).to_owned(), key: key.map(str::to_owned) })
         };
@@ -128,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_removal_spares_only_the_keys_of_a_successor_with_the_same_name() {
-        let mut saved = Saved::default();
+        let mut saved = AccessFile::default();
         saved.ledger.replaced_keys.insert("first".to_owned(), "second".to_owned());
         let removed = remove(&mut saved, 100, &[("a", Some("first")), ("b", Some("other"))]);
         assert_eq!(Vec::from_iter(removed.spared), ["first", "second"]);
@@ -137,13 +139,13 @@ mod tests {
 
     #[test]
     fn a_successor_with_an_unknown_key_makes_the_revocation_ambiguous() {
-        assert!(remove(&mut Saved::default(), 100, &[("a", None)]).is_ambiguous);
-        assert!(!remove(&mut Saved::default(), 100, &[("b", None)]).is_ambiguous);
+        assert!(remove(&mut AccessFile::default(), 100, &[("a", None)]).is_ambiguous);
+        assert!(!remove(&mut AccessFile::default(), 100, &[("b", None)]).is_ambiguous);
     }
 
     #[test]
     fn a_node_that_learns_of_a_removal_later_keeps_the_first_record() {
-        let mut saved = Saved::default();
+        let mut saved = AccessFile::default();
         let first = remove(&mut saved, 100, &[]);
         assert_eq!(remove(&mut saved, 900, &[("a", None)]), first);
     }

@@ -14,7 +14,7 @@ use crate::certificates::{self, subject};
 use crate::context::node::NodeContext;
 use crate::data_dir::copy;
 use crate::join;
-use crate::pki::{Ledger, Pki, Step};
+use crate::pki::{CertificateLedger, Pki, Step};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
@@ -22,29 +22,29 @@ use kat_state::StateStore as _;
 use kat_wire::api::AgentClient;
 
 /// The store key of the certificate ledger. No version of kat lets clients write under its prefix.
-pub(super) const KEY: &str = "/kat/join/access";
+pub(super) const LEDGER_KEY: &str = "/kat/join/access";
 
 /// The join port route that receives the private key of a new CA.
-pub(super) const NEW_KEY: &str = "/join/new-authority";
+pub(super) const NEW_CA_KEY_ROUTE: &str = "/join/new-authority";
 
 /// How often the node synchronizes the ledger without a change, to retry steps that have failed.
 const RETRY_EVERY: Duration = Duration::from_secs(3);
 /// The delay after each synchronization, so that a client which keeps deleting the ledger key
 /// causes little work.
-const PAUSE: Duration = Duration::from_millis(20);
+const SYNC_DELAY: Duration = Duration::from_millis(20);
 /// The delay before the ledger key is watched again. A watch needs a raft leader.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 
 /// The value of the ledger key: the certificate ledger, and the cluster that wrote it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(super) struct StoredLedger {
     /// The UID of the writer's cluster; `authority` is the key hash of the writer's CA. A ledger in
     /// a snapshot of another cluster is accepted only if this node shares that cluster's CA.
     uid: String,
     #[serde(default)]
     authority: String,
-    pub(super) ledger: Ledger,
+    pub(super) ledger: CertificateLedger,
 }
 
 /// Enforces the store's certificate ledger before the node serves. A restored node with outdated
@@ -60,7 +60,7 @@ pub(crate) fn prepare(local: &NodeContext) {
 
 /// Synchronizes the certificate ledger whenever its key or the member list changes. Never returns.
 pub(crate) async fn run(local: NodeContext) {
-    tokio::join!(watch(&local), act(&local));
+    tokio::join!(watch(&local), sync_loop(&local));
 }
 
 /// Watches the ledger key and merges every value, even a value that was deleted immediately.
@@ -69,7 +69,7 @@ async fn watch(local: &NodeContext) {
         let next = Revision(local.replica.reader().revision() + 1);
         merge_applied(local);
         if local.replica.status().leader.is_some()
-            && let Ok(mut events) = local.state.watch_key(KEY, next).await
+            && let Ok(mut events) = local.state.watch_key(LEDGER_KEY, next).await
         {
             while let Some(Ok(event)) = events.next().await {
                 merge(local, &event.kv.value);
@@ -80,7 +80,7 @@ async fn watch(local: &NodeContext) {
     }
 }
 
-async fn act(local: &NodeContext) {
+async fn sync_loop(local: &NodeContext) {
     let mut last_failure = None;
     loop {
         let members = local.replica.reader().members();
@@ -94,7 +94,7 @@ async fn act(local: &NodeContext) {
             tracing::warn!(event = "ledger_failed", why, "{what}; trying again");
         }
         last_failure = failure.map(|report| report.what);
-        sleep(PAUSE).await;
+        sleep(SYNC_DELAY).await;
         tokio::select! {
             () = local.access.changed.notified() => {}
             Some(_) = local.replica.members_changed(&members) => {}
@@ -105,7 +105,7 @@ async fn act(local: &NodeContext) {
 
 /// Catches up with the cluster by a linearizable read, and then calls `sync`.
 pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
-    local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
+    local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
     sync(local).await
 }
 
@@ -172,7 +172,8 @@ pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
         return Ok(());
     }
     // Read linearizably, so that no rotation phase ends because of an outdated member list.
-    let found = local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
+    let found =
+        local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
     let stored = merge(local, &found.map(|kv| kv.value).unwrap_or_default());
     let members = member_ids(local);
     let advanced = local.access.update(|saved| saved.ledger.advance(&members));
@@ -182,9 +183,9 @@ pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
     }
     let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
     let (uid, authority) = (local.record()?.uid, authority.unwrap_or_default());
-    let value = Stored { uid, authority, ledger };
+    let value = StoredLedger { uid, authority, ledger };
     let value = serde_json::to_vec(&value).expect("the ledger is plain data");
-    let put = local.state.put(KEY, &value).await;
+    let put = local.state.put(LEDGER_KEY, &value).await;
     put.map(drop).map_err(|why| store("store the revocations", &why))
 }
 
@@ -194,8 +195,8 @@ fn member_ids(local: &NodeContext) -> Vec<String> {
 
 /// Merges the ledger in the local store into this node's ledger, and returns the stored one. This
 /// needs no quorum.
-pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
-    let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
+pub(super) fn merge_applied(local: &NodeContext) -> CertificateLedger {
+    let request = RangeRequest { key: LEDGER_KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
     let found = found.and_then(|found| found.kvs.into_iter().next());
     found.map(|kv| merge(local, &kv.value)).unwrap_or_default()
@@ -203,13 +204,13 @@ pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
 
 /// Merges a value of the ledger key into this node's ledger. Returns the ledger in the value, or an
 /// empty one if the value is invalid or belongs to another cluster.
-fn merge(local: &NodeContext, value: &[u8]) -> Ledger {
-    let is_ours = |stored: &Stored| {
+fn merge(local: &NodeContext, value: &[u8]) -> CertificateLedger {
+    let is_ours = |stored: &StoredLedger| {
         local.record().is_ok_and(|record| record.uid == stored.uid)
             || local.access.shares_ca(&stored.ledger, &stored.authority)
     };
     let Some(stored) = serde_json::from_slice(value).ok().filter(is_ours) else {
-        return Ledger::default();
+        return CertificateLedger::default();
     };
     // `sync` repeats a write that fails, and reports it.
     local.access.update(|saved| saved.ledger.merge(stored.ledger.clone())).ok();
@@ -237,7 +238,7 @@ async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Repo
     if !url.starts_with("https://") {
         return Err(failed(&"the URL does not use TLS"));
     }
-    match client.ask(url, NEW_KEY, Some(body), SEND_WITHIN).await {
+    match client.ask(url, NEW_CA_KEY_ROUTE, Some(body), SEND_WITHIN).await {
         Ok((status, _)) if status.is_success() => Ok(()),
         Ok((status, _)) => Err(failed(&status)),
         Err(why) => Err(failed(&why)),

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::replicate::{KEY, Stored};
+use super::replicate::{LEDGER_KEY, StoredLedger};
 use crate::join::TOKENS;
 use crate::pki::{Pki, read_ledger};
 use kat_core::store::KeyVersion;
@@ -22,8 +22,8 @@ pub(crate) struct SnapshotAccess {
 
 impl SnapshotAccess {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
-    pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
-        if row.key == KEY.as_bytes() {
+    pub(crate) fn add_version(&mut self, row: KeyVersion<'_>) {
+        if row.key == LEDGER_KEY.as_bytes() {
             row.value.clone_into(&mut self.ledger);
         } else if row.key.starts_with(TOKENS.as_bytes()) {
             match row.version {
@@ -50,7 +50,7 @@ impl SnapshotAccess {
             ];
         };
         let mut ledger = read_ledger(pki_dir).unwrap_or_default();
-        if let Ok(stored) = serde_json::from_slice::<Stored>(&self.ledger) {
+        if let Ok(stored) = serde_json::from_slice::<StoredLedger>(&self.ledger) {
             ledger.merge(stored.ledger);
         }
         let trusted = pki.trusted().unwrap_or_default();
@@ -79,7 +79,13 @@ mod tests {
         let mut access = SnapshotAccess::default();
         for (key, version) in [(&*live, 1), (&*used, 1), ("/app", 1), (&*used, 0)] {
             let key = key.as_bytes();
-            access.take(KeyVersion { key, value: b"v", create_revision: 1, version, lease: 0 });
+            access.add_version(KeyVersion {
+                key,
+                value: b"v",
+                create_revision: 1,
+                version,
+                lease: 0,
+            });
         }
         let put =
             |key: &str| KeyValue { key: key.to_owned().into(), version: 1, ..KeyValue::default() };

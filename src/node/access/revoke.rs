@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 
-use super::others::laggards;
+use super::others::wait_for_enforcement;
 use super::replicate::{merge_applied, publish};
-use super::wire::Revoked;
+use super::wire::RevocationResult;
 use crate::context::node::NodeContext;
 use crate::join;
 use kat_server::errors::{Kind, Report};
@@ -13,7 +13,7 @@ use kat_server::errors::{Kind, Report};
 const NAME_BYTES_MAX: usize = 256;
 
 /// Revokes all certificates with a name, first on this node and then on the other nodes.
-pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, Report> {
+pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<RevocationResult, Report> {
     let shown = name.escape_debug();
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         let what = format!("the name of a certificate has 1 to {NAME_BYTES_MAX} bytes");
@@ -41,7 +41,11 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, R
         ..report
     })?;
     written?;
-    Ok(Revoked { name: name.to_owned(), recorded, pending: laggards(local).await })
+    Ok(RevocationResult {
+        name: name.to_owned(),
+        recorded,
+        pending: wait_for_enforcement(local).await,
+    })
 }
 
 /// Checks a name that has no recorded client certificate. Refuses a member's name and `ca`, which

@@ -7,29 +7,32 @@ use jiff::Timestamp;
 
 use super::others::{check_rotates, id, laggard};
 use super::replicate::{merge_applied, refresh, sync};
-use super::wire::{Cause, Goal, Laggard, RotationState};
+use super::wire::{LagCause, LaggingMember, RotationGoal, RotationState};
 use crate::context::node::NodeContext;
-use crate::pki::{Ca, Ledger, Phase, Pki, Rotation, Step};
+use crate::pki::{Ca, CertificateLedger, Phase, Pki, Rotation, Step};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
 use kat_upkeep::succession::is_continued;
 
 /// Sets the goal of the CA rotation, and returns its state without waiting for other nodes.
-pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationState, Report> {
-    if goal != Goal::Look {
+pub(super) async fn rotate(
+    local: &NodeContext,
+    goal: RotationGoal,
+) -> Result<RotationState, Report> {
+    if goal != RotationGoal::Look {
         refresh(local).await?;
     }
     match goal {
-        Goal::Look => drop(merge_applied(local)),
-        Goal::TrustBoth => begin(local).await?,
-        Goal::DropOld => finish(local).await?,
-        Goal::Reported => local.access.update(|saved| {
+        RotationGoal::Look => drop(merge_applied(local)),
+        RotationGoal::TrustBoth => begin(local).await?,
+        RotationGoal::DropOld => finish(local).await?,
+        RotationGoal::Reported => local.access.update(|saved| {
             let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == Phase::Done);
             done.into_iter().for_each(|rotation| rotation.is_reported = true);
         })?,
     }
-    if goal != Goal::Look {
+    if goal != RotationGoal::Look {
         sync(local).await?;
     }
     state(local).await
@@ -45,7 +48,7 @@ async fn begin(local: &NodeContext) -> Result<(), Report> {
             return Ok(());
         }
     }
-    refuse_for(&waiting(local, None, &members).await)?;
+    refuse_for(&pending_members(local, None, &members).await)?;
     local.access.begin_rotation(&local.record()?.cluster_name)?;
     tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
     Ok(())
@@ -54,8 +57,8 @@ async fn begin(local: &NodeContext) -> Result<(), Report> {
 /// Lets the nodes switch to the new CA, and records that a command waits for the rotation to end.
 async fn finish(local: &NodeContext) -> Result<(), Report> {
     if local.access.ledger().open_rotation().is_some_and(|open| !open.finishes) {
-        let mut unable = waiting(local, None, &local.replica.reader().members()).await;
-        unable.retain(|laggard| laggard.cause == Cause::OldVersion);
+        let mut unable = pending_members(local, None, &local.replica.reader().members()).await;
+        unable.retain(|laggard| laggard.cause == LagCause::OldVersion);
         refuse_for(&unable)?;
     }
     let now = Timestamp::now().as_second();
@@ -69,18 +72,18 @@ async fn finish(local: &NodeContext) -> Result<(), Report> {
     })
 }
 
-fn refuse_for(unable: &[Laggard]) -> Result<(), Report> {
+fn refuse_for(unable: &[LaggingMember]) -> Result<(), Report> {
     if unable.is_empty() {
         return Ok(());
     }
     let what = "the CA cannot be rotated now: every member must take part, and replace its key";
     let fix = "bring all nodes up with this version (kat-agent status   shows them), and run the \
                same command again: nothing was changed";
-    Err(Kind::UNSAFE.report(what, fix).because(Laggard::lines(unable)))
+    Err(Kind::UNSAFE.report(what, fix).because(LaggingMember::lines(unable)))
 }
 
 /// Returns the ledger's CA rotation, unless every member has completed all its steps.
-fn unfinished<'a>(ledger: &'a Ledger, members: &[Member]) -> Option<&'a Rotation> {
+fn unfinished<'a>(ledger: &'a CertificateLedger, members: &[Member]) -> Option<&'a Rotation> {
     let is_open = |rotation: &&Rotation| {
         rotation.phase < Phase::Done || members.iter().any(|member| is_behind(rotation, member))
     };
@@ -99,11 +102,11 @@ fn is_behind(rotation: &Rotation, member: &Member) -> bool {
 
 /// Returns the members that `rotation` waits for. If `rotation` is `None`, returns the members that
 /// could not take part in a new one.
-async fn waiting(
+async fn pending_members(
     local: &NodeContext,
     rotation: Option<&Rotation>,
     members: &[Member],
-) -> Vec<Laggard> {
+) -> Vec<LaggingMember> {
     let behind = members.iter().filter(|member| rotation.is_none_or(|it| is_behind(it, member)));
     let causes = behind.map(|member| cause(local, rotation, member));
     join_all(causes).await.into_iter().flatten().collect()
@@ -113,11 +116,11 @@ async fn cause(
     local: &NodeContext,
     rotation: Option<&Rotation>,
     member: &Member,
-) -> Option<Laggard> {
+) -> Option<LaggingMember> {
     let cause = match check_rotates(local, member.id).await {
         Err(cause) => cause,
-        Ok(()) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => Cause::LacksKey,
-        Ok(()) => Cause::Slow,
+        Ok(()) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => LagCause::LacksKey,
+        Ok(()) => LagCause::Slow,
     };
     Some(laggard(member, cause))
 }
@@ -139,7 +142,7 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         is_open: open.is_some(),
         is_trusted: open.is_some_and(|rotation| rotation.phase >= Phase::Trusted),
         finishes: open.is_some_and(|rotation| rotation.finishes),
-        waiting: waiting(local, open, &members).await,
+        waiting: pending_members(local, open, &members).await,
         clients: clients.into_iter().collect(),
         exposed_to: exposed_to(&ledger, &members, &local.replica.reader().removed_members()),
         is_unreported: ended.is_some_and(|it| it.is_unreported(Timestamp::now().as_second())),
@@ -150,7 +153,7 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
 
 /// Returns the former members that have had the newest CA's private key. Members dropped by a
 /// recovery or a restore are listed by id. A node that has replaced its own member is not listed.
-fn exposed_to(ledger: &Ledger, members: &[Member], removed: &[MemberId]) -> Vec<String> {
+fn exposed_to(ledger: &CertificateLedger, members: &[Member], removed: &[MemberId]) -> Vec<String> {
     let lives_on = |id: &str| {
         u64::from_str_radix(id, 16).is_ok_and(|id| is_continued(MemberId(id), members, removed))
     };
@@ -160,12 +163,16 @@ fn exposed_to(ledger: &Ledger, members: &[Member], removed: &[MemberId]) -> Vec<
             && members.iter().all(|member| id(member) != **it)
             && !lives_on(it)
     });
-    ledger.exposed_to().into_iter().chain(lost.map(|id| format!("member {id}"))).collect()
+    ledger
+        .removed_nodes_with_ca_key()
+        .into_iter()
+        .chain(lost.map(|id| format!("member {id}")))
+        .collect()
 }
 
 /// Returns the names of the clients with a valid certificate from the CA whose key hash is
 /// `authority`.
-fn clients_of(ledger: &Ledger, authority: &str) -> BTreeSet<String> {
+fn clients_of(ledger: &CertificateLedger, authority: &str) -> BTreeSet<String> {
     let now = Timestamp::now().as_second();
     let clients = ledger.clients.values().filter(|it| it.authority == authority);
     let valid =
@@ -180,7 +187,7 @@ mod tests {
     use super::*;
 
     /// A rotation in which members 1, 2, ... have reported these steps.
-    fn ledger(phase: Phase, steps: &[Step]) -> Ledger {
+    fn ledger(phase: Phase, steps: &[Step]) -> CertificateLedger {
         let progress = |step: &Step| json!({"step": step, "report": 1, "url": ""});
         let members = (1_u64..).zip(steps).map(|(id, step)| (id.to_string(), progress(step)));
         let members: Value = members.collect();
@@ -188,7 +195,10 @@ mod tests {
             "number": 1, "began": 100, "old": "", "new": "", "phase": phase, "finishes": false,
             "members": members,
         });
-        Ledger { rotation: Some(serde_json::from_value(rotation).unwrap()), ..Ledger::default() }
+        CertificateLedger {
+            rotation: Some(serde_json::from_value(rotation).unwrap()),
+            ..CertificateLedger::default()
+        }
     }
 
     fn members(count: u64) -> Vec<Member> {
@@ -210,11 +220,12 @@ mod tests {
 
     #[test]
     fn a_rotation_is_open_until_every_member_has_dropped_the_old_ca() {
-        let is_open = |ledger: &Ledger, count| unfinished(ledger, &members(count)).is_some();
+        let is_open =
+            |ledger: &CertificateLedger, count| unfinished(ledger, &members(count)).is_some();
         let done = ledger(Phase::Done, &[Step::Dropped, Step::Switched]);
         assert!(is_open(&done, 2) && !is_open(&done, 1));
         assert!(is_open(&ledger(Phase::Trusted, &[Step::HasKey]), 1));
-        assert!(!is_open(&Ledger::default(), 3));
+        assert!(!is_open(&CertificateLedger::default(), 3));
     }
 
     #[test]
@@ -235,7 +246,7 @@ mod tests {
 
     #[test]
     fn only_clients_with_a_valid_certificate_of_the_ca_need_a_new_one() {
-        let mut ledger = Ledger::default();
+        let mut ledger = CertificateLedger::default();
         for (name, expires, authority) in [
             ("valid", i64::MAX, "old"),
             ("expired", 2, "old"),
@@ -254,7 +265,7 @@ mod tests {
     #[test]
     fn a_refusal_names_every_member_that_cannot_take_part() {
         assert!(refuse_for(&[]).is_ok());
-        let unable = members(2).iter().map(|it| laggard(it, Cause::Silent)).collect::<Vec<_>>();
+        let unable = members(2).iter().map(|it| laggard(it, LagCause::Silent)).collect::<Vec<_>>();
         assert_eq!(refuse_for(&unable).unwrap_err().why.unwrap().lines().count(), 2);
     }
 }

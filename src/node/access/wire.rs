@@ -4,17 +4,17 @@ use serde::{Deserialize, Serialize};
 
 /// A member that has not yet enforced a revocation, or completed a step of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Laggard {
+pub struct LaggingMember {
     /// The member's name, or else its id.
     pub name: String,
     /// Why the member lags.
-    pub cause: Cause,
+    pub cause: LagCause,
 }
 
 /// The reason why a member has not enforced a revocation, or completed a step of a CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Cause {
+pub enum LagCause {
     /// The member does not respond.
     Silent,
     /// The member runs a version of kat that does not support the operation.
@@ -27,21 +27,21 @@ pub enum Cause {
     Stuck,
 }
 
-impl Laggard {
+impl LaggingMember {
     /// Formats each lagging member and its cause on a line of its own.
-    pub fn lines(laggards: &[Laggard]) -> String {
-        laggards.iter().map(Laggard::to_string).collect::<Vec<_>>().join("\n")
+    pub fn lines(laggards: &[LaggingMember]) -> String {
+        laggards.iter().map(LaggingMember::to_string).collect::<Vec<_>>().join("\n")
     }
 }
 
-impl std::fmt::Display for Laggard {
+impl std::fmt::Display for LaggingMember {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let cause = match self.cause {
-            Cause::Silent => "does not answer",
-            Cause::OldVersion => "runs an older version of kat",
-            Cause::Slow => "has not confirmed it; check its log",
-            Cause::LacksKey => "has not received the new key on its join port (apiPort)",
-            Cause::Stuck => "is stuck",
+            LagCause::Silent => "does not answer",
+            LagCause::OldVersion => "runs an older version of kat",
+            LagCause::Slow => "has not confirmed it; check its log",
+            LagCause::LacksKey => "has not received the new key on its join port (apiPort)",
+            LagCause::Stuck => "is stuck",
         };
         write!(f, "{} {cause}", self.name.escape_debug())
     }
@@ -49,19 +49,19 @@ impl std::fmt::Display for Laggard {
 
 /// The result of `cert revoke`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Revoked {
+pub struct RevocationResult {
     /// The name in the certificates.
     pub name: String,
     /// The number of client certificates with the revoked name that the ledger records.
     pub recorded: usize,
     /// The members that do not enforce the revocation yet.
-    pub pending: Vec<Laggard>,
+    pub pending: Vec<LaggingMember>,
 }
 
 /// The state to which `cert rotate-ca` asks the node to advance the CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Goal {
+pub enum RotationGoal {
     /// Only report the rotation's state, and change nothing.
     Look,
     /// All nodes trust the old CA and a new one. A rotation begins unless one is open.
@@ -84,7 +84,7 @@ pub struct RotationState {
     /// Whether the operator has told the nodes to switch to the new CA and drop the old one.
     pub finishes: bool,
     /// The members that the rotation waits for, or would wait for.
-    pub waiting: Vec<Laggard>,
+    pub waiting: Vec<LaggingMember>,
     /// The clients whose only valid recorded certificates are from the old CA.
     pub clients: Vec<String>,
     /// The nodes that were removed after the newest CA was made, and so have had its key.

@@ -1,4 +1,4 @@
-//! [`Admin`]: the client's side of the admin socket.
+//! [`AdminClient`]: the client's side of the admin socket.
 
 use std::fs::File;
 use std::io;
@@ -19,25 +19,25 @@ use tokio::net::UnixStream;
 use kat_core::tasks::boxed;
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::member::SOCKET;
-use kat_server::member::status::Asked;
+use kat_server::member::status::PingResponse;
 use kat_server::process::start_command;
 
 /// The maximum size, in bytes, of a response body that is buffered in memory.
-const RESPONSE_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The timeout for the response headers. Some requests wait for a quorum.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client of the admin socket, through which a command calls the node of a local data directory.
 #[derive(Clone, Debug)]
-pub struct Admin {
+pub struct AdminClient {
     data_dir: PathBuf,
 }
 
-impl Admin {
+impl AdminClient {
     /// Creates a client for the node of `data_dir`, without connecting. The node may be stopped.
-    pub(crate) fn of(data_dir: &Path) -> Admin {
-        Admin { data_dir: data_dir.to_owned() }
+    pub(crate) fn of(data_dir: &Path) -> AdminClient {
+        AdminClient { data_dir: data_dir.to_owned() }
     }
 
     /// Sends a GET request, and decodes the JSON response.
@@ -58,9 +58,12 @@ impl Admin {
 
     /// Pings the node, and returns its identity and whether it serves linearizable reads. A node of
     /// 0.3.0 reports neither.
-    pub async fn asked(&self) -> Result<Asked, Failure> {
+    pub async fn asked(&self) -> Result<PingResponse, Failure> {
         let asked: Option<_> = self.query("ping", b"null".into(), PING_TIMEOUT).await?;
-        Ok(asked.unwrap_or(Asked { name: "this node of 0.3.0".to_owned(), ..Asked::default() }))
+        Ok(asked.unwrap_or(PingResponse {
+            name: "this node of 0.3.0".to_owned(),
+            ..PingResponse::default()
+        }))
     }
 
     /// Sends a POST request with a JSON body, and decodes the JSON response.
@@ -69,7 +72,7 @@ impl Admin {
         path: &str,
         body: &B,
     ) -> Result<T, Failure> {
-        let body = serde_json::to_vec(body).map_err(|why| self.garbled(&why))?;
+        let body = serde_json::to_vec(body).map_err(|why| self.unexpected_response(&why))?;
         self.read(self.open(Method::POST, path, body, TIMEOUT).await?).await
     }
 
@@ -85,7 +88,7 @@ impl Admin {
         let stream = self.connect().await?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header("content-type", "application/json").body(Body::from(body));
-        let request = request.map_err(|why| self.garbled(&why))?;
+        let request = request.map_err(|why| self.unexpected_response(&why))?;
         let answered = tokio::time::timeout(limit, async {
             let (mut sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -109,12 +112,14 @@ impl Admin {
             return Err(Kind::UNSUPPORTED.report(what, "restart it with this one").into());
         }
         let refused: Value = self.read(response).await?;
-        Err(Report::from_json(&refused).unwrap_or_else(|| self.garbled(&refused)).into())
+        Err(Report::from_json(&refused)
+            .unwrap_or_else(|| self.unexpected_response(&refused))
+            .into())
     }
 
     async fn connect(&self) -> Result<UnixStream, Report> {
         let connect = async {
-            let (_directory, short) = short(&self.data_dir)?;
+            let (_directory, short) = short_socket_path(&self.data_dir)?;
             UnixStream::connect(short).await
         };
         connect.await.map_err(|why| match why.kind() {
@@ -127,11 +132,11 @@ impl Admin {
     }
 
     async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
-        let body = to_bytes(Body::new(response.into_body()), RESPONSE_MAX).await;
+        let body = to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await;
         let body = body.map_err(|why| self.interrupted(&why))?;
         // A route without a result responds with an empty body.
         let text = if body.is_empty() { &b"null"[..] } else { &body };
-        Ok(serde_json::from_slice(text).map_err(|why| self.garbled(&why))?)
+        Ok(serde_json::from_slice(text).map_err(|why| self.unexpected_response(&why))?)
     }
 
     fn interrupted(&self, why: &dyn std::fmt::Display) -> Report {
@@ -139,7 +144,7 @@ impl Admin {
         Kind::UNREACHABLE.report(what, "read its log, and try again").because(why)
     }
 
-    fn garbled(&self, why: &dyn std::fmt::Display) -> Report {
+    fn unexpected_response(&self, why: &dyn std::fmt::Display) -> Report {
         let what = format!("the node of {} sent an unexpected response", self.data_dir.display());
         let fix = "run the command with the same binary as the node";
         Kind::STORE.report(what, fix).because(why)
@@ -148,7 +153,7 @@ impl Admin {
 
 /// Returns the open data directory, and a short path to its socket that is valid while the
 /// directory stays open. A Unix socket path has at most 107 bytes, and `data_dir` may be longer.
-pub(super) fn short(data_dir: &Path) -> io::Result<(File, PathBuf)> {
+pub(super) fn short_socket_path(data_dir: &Path) -> io::Result<(File, PathBuf)> {
     let directory = File::open(data_dir)?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());
     Ok((directory, path.into()))
@@ -160,11 +165,11 @@ mod tests {
     use axum::{Json, Router};
     use tokio_util::sync::CancellationToken;
 
-    use super::super::server::{Refusal, listener};
+    use super::super::server::{ErrorResponse, listener};
     use super::*;
     use kat_wire::api::serve_pages;
 
-    async fn refuse() -> Result<Json<u8>, Refusal> {
+    async fn refuse() -> Result<Json<u8>, ErrorResponse> {
         Err(Report::usage("seven is wrong", "use eight").into())
     }
 
@@ -173,7 +178,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("long".repeat(40));
         std::fs::create_dir(&data_dir).unwrap();
-        let admin = Admin::of(&data_dir);
+        let admin = AdminClient::of(&data_dir);
         assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
         let pages = Router::new()
             .route("/five", get(async || Json(5)))

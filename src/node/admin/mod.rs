@@ -5,8 +5,8 @@
 //! quorum, and with several nodes on one machine.
 //!
 //! `server.rs` listens on the socket, and `client.rs` sends requests to it. Commands that work for
-//! every kind of member send their queries to a `Target` (`target.rs`): either this socket, or the
-//! client endpoints of `remote.rs`. `probe.rs` finds out which member serves an endpoint.
+//! every kind of member send their queries to a `QueryTarget` (`target.rs`): either this socket, or
+//! the client endpoints of `remote.rs`. `probe.rs` finds out which member serves an endpoint.
 
 mod client;
 mod probe;
@@ -14,12 +14,16 @@ mod remote;
 mod server;
 mod target;
 
-pub use client::Admin;
+pub use client::AdminClient;
 pub(super) use kat_wire::net::connection::is_denied;
 pub use kat_wire::net::connection::{Connection, Login, cause, lacks_quorum};
 pub(super) use probe::{Probe, query, read, status};
-pub use remote::Remote;
-pub(super) use remote::{Refusals, of_handler, report};
-pub(super) use server::{Answer, Refusal, link, listener, post_json};
-pub use target::Target;
-pub(super) use target::garbled;
+pub use remote::RemoteCluster;
+pub(super) use remote::{EndpointErrors, handler_error, report};
+pub(super) use server::{ErrorResponse, JsonResult, link, listener, post_json};
+pub use target::QueryTarget;
+pub(super) use target::malformed_query;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{AdminClient as Admin, QueryTarget as Target, RemoteCluster as Remote};

@@ -10,12 +10,12 @@ use super::Connection;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::query::{QueryRequest, QueryResponse};
-use kat_server::member::status::{APPLY_WITHIN, Asked};
+use kat_server::member::status::{APPLY_WITHIN, PingResponse};
 
 /// The result of probing a client endpoint: the connection, and the member that responded on it.
 pub(crate) struct Probe {
     pub(crate) connection: Arc<Connection>,
-    pub(crate) asked: Asked,
+    pub(crate) asked: PingResponse,
     /// Whether the member serves kat's query API; stock etcd and kat 0.2 do not.
     pub(crate) has_queries: bool,
 }
@@ -33,12 +33,12 @@ impl Probe {
             None => {
                 let status = status(&connection, limit).await?;
                 let header = status.header.unwrap_or_default();
-                Asked {
+                PingResponse {
                     name: MemberId(header.member_id).to_string(),
                     member: MemberId(header.member_id).to_string(),
                     cluster: ClusterId(header.cluster_id).to_string(),
                     is_current: matches!(read(&connection, status.is_learner).await, Some(Ok(()))),
-                    ..Asked::default()
+                    ..PingResponse::default()
                 }
             }
         };

@@ -1,4 +1,4 @@
-//! [`Remote`]: the members that a command reaches on their client URLs.
+//! [`RemoteCluster`]: the members that a command reaches on their client URLs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use kat_wire::net::connection::{
 
 /// How long to wait for the remaining endpoints after a usable member has responded. They may turn
 /// out to belong to another cluster.
-const STRAGGLERS: Duration = Duration::from_millis(300);
+const SLOW_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a login is retried, every `RETRY_AFTER`, while the cluster has no raft leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// The endpoints of a command, with its credentials.
-pub struct Remote {
+pub struct RemoteCluster {
     /// One connection for each endpoint, in the operator's order.
     pub connections: Vec<Arc<Connection>>,
     /// The time that an endpoint has to connect, log in and answer a short call.
@@ -40,9 +40,9 @@ pub struct Remote {
 }
 
 /// The URL and the gRPC error of each endpoint that failed.
-pub(crate) type Refusals = Vec<(String, Status)>;
+pub(crate) type EndpointErrors = Vec<(String, Status)>;
 
-impl Remote {
+impl RemoteCluster {
     /// Prepares the connections, and opens none yet.
     pub fn new(
         urls: Vec<String>,
@@ -50,11 +50,18 @@ impl Remote {
         login: Login,
         has_certificate: bool,
         timeout: Duration,
-    ) -> Remote {
+    ) -> RemoteCluster {
         let connect = |url| Arc::new(Connection::new(url, tls.clone(), login.clone()));
         let connections = urls.into_iter().map(connect).collect();
         let has_credentials = has_certificate || login != Login::None;
-        Remote { connections, timeout, has_credentials, tls, login, chosen: Mutex::default() }
+        RemoteCluster {
+            connections,
+            timeout,
+            has_credentials,
+            tls,
+            login,
+            chosen: Mutex::default(),
+        }
     }
 
     /// Returns a connection to a URL from the member list. If all the operator's endpoints use TLS,
@@ -84,10 +91,11 @@ impl Remote {
         {
             return Ok(probe);
         }
-        let (mut probes, mut refusals) = self.probe(&self.connections, STRAGGLERS).await;
+        let (mut probes, mut refusals) = self.probe(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
         check_one_cluster(&probes)?;
         if let Some(first) = probes.first().filter(|_| !probes.iter().any(|it| it.has_queries)) {
-            let (mut found, refused) = self.probe(&self.listed(first).await, Duration::ZERO).await;
+            let (mut found, refused) =
+                self.probe(&self.other_member_connections(first).await, Duration::ZERO).await;
             found.retain(|it| !it.asked.contradicts(&first.asked));
             probes.extend(found);
             refusals.extend(refused);
@@ -103,15 +111,15 @@ impl Remote {
     }
 
     /// Chooses the member for a call of etcd's API, preferably one that serves linearizable reads.
-    pub(crate) async fn any(&self, name: &str) -> Result<Probe, Report> {
-        let (probes, refusals) = self.probe(&self.connections, STRAGGLERS).await;
+    pub(crate) async fn choose_for_etcd_api(&self, name: &str) -> Result<Probe, Report> {
+        let (probes, refusals) = self.probe(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
         check_one_cluster(&probes)?;
         probes.into_iter().next().ok_or_else(|| report(name, &refusals))
     }
 
     /// Returns connections to the client URLs in an endpoint's member list that the operator did
     /// not name.
-    async fn listed(&self, at: &Probe) -> Vec<Arc<Connection>> {
+    async fn other_member_connections(&self, at: &Probe) -> Vec<Arc<Connection>> {
         let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
         let list: Result<MemberListResponse, _> =
             at.connection.call(method, request, self.timeout).await;
@@ -126,7 +134,7 @@ impl Remote {
         &self,
         all: &[Arc<Connection>],
         rest: Duration,
-    ) -> (Vec<Probe>, Refusals) {
+    ) -> (Vec<Probe>, EndpointErrors) {
         let election_ends = Instant::now() + ELECTION_TIMEOUT;
         loop {
             let (mut running, mut outcomes) = (FuturesUnordered::new(), Vec::new());
@@ -142,7 +150,7 @@ impl Remote {
                 }
                 outcomes[at] = outcome;
             }
-            let (mut probes, mut refusals) = (Vec::new(), Refusals::new());
+            let (mut probes, mut refusals) = (Vec::new(), EndpointErrors::new());
             for (connection, outcome) in all.iter().zip(outcomes) {
                 match outcome {
                     Ok(probe) => probes.push(probe),
@@ -169,7 +177,7 @@ fn check_one_cluster(probes: &[Probe]) -> Result<(), Report> {
 }
 
 /// Returns whether an error may be specific to one endpoint, so that another member may succeed.
-fn is_lost(why: &Status) -> bool {
+fn is_transient(why: &Status) -> bool {
     matches!(
         why.code(),
         Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Cancelled
@@ -177,7 +185,7 @@ fn is_lost(why: &Status) -> bool {
 }
 
 /// Reports why no endpoint has answered a query, by the most specific of their errors.
-pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
+pub(crate) fn report(name: &str, refusals: &EndpointErrors) -> Report {
     let any = |is: fn(&Status) -> bool| refusals.iter().any(|(_, why)| is(why));
     let reasons = refusals.iter().map(|(url, why)| match why.code() {
         Code::Unimplemented => format!("{url}: it runs etcd or an earlier release of kat"),
@@ -205,7 +213,7 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
         let fix = "name a member that runs this release of kat with --endpoints";
         Kind::UNSUPPORTED.report("no endpoint runs a release of kat that has this command", fix)
     } else if let Some((_, why)) = refusals.iter().find(|(_, why)| is_answer(why)) {
-        return of_handler(name, why);
+        return handler_error(name, why);
     } else {
         let fix = "check --endpoints and the TLS flags, and that the members run";
         Kind::UNREACHABLE.report("no endpoint answers", fix)
@@ -215,7 +223,7 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
 
 /// Whether an error comes from the member, and not from the connection to it.
 fn is_answer(why: &Status) -> bool {
-    std::error::Error::source(why).is_none() && !is_lost(why) && !is_not_grpc(why)
+    std::error::Error::source(why).is_none() && !is_transient(why) && !is_not_grpc(why)
 }
 
 /// Whether the endpoint has sent a plain HTTP error response instead of a gRPC response.
@@ -226,7 +234,7 @@ fn is_not_grpc(why: &Status) -> bool {
 }
 
 /// Reports the error of a query's handler.
-pub(crate) fn of_handler(name: &str, why: &Status) -> Report {
+pub(crate) fn handler_error(name: &str, why: &Status) -> Report {
     let what = format!("the query {name} has failed");
     let report = match why.code() {
         Code::InvalidArgument => Kind::USAGE.report(what, "correct the arguments"),

@@ -16,21 +16,21 @@ use http::header::CONTENT_TYPE;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::short;
+use super::client::short_socket_path;
 use kat_server::errors::{Failure, Report, disk};
 use kat_server::member::SOCKET;
 use kat_wire::api::Listener;
 
 /// The HTTP error response of a failed request. The client prints the error as its own.
-pub(crate) struct Refusal(Failure);
+pub(crate) struct ErrorResponse(Failure);
 
-impl<T: Into<Failure>> From<T> for Refusal {
-    fn from(failure: T) -> Refusal {
-        Refusal(failure.into())
+impl<T: Into<Failure>> From<T> for ErrorResponse {
+    fn from(failure: T) -> ErrorResponse {
+        ErrorResponse(failure.into())
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let json = [(CONTENT_TYPE, "application/json")];
         (StatusCode::BAD_REQUEST, json, self.0.to_json().to_string()).into_response()
@@ -38,7 +38,7 @@ impl IntoResponse for Refusal {
 }
 
 /// The response of a route that returns JSON.
-pub(crate) type Answer<T> = Result<Json<T>, Refusal>;
+pub(crate) type JsonResult<T> = Result<Json<T>, ErrorResponse>;
 
 /// Creates a POST route with a JSON request and response. The handler `answer` gets the router's
 /// state and the decoded request.
@@ -51,7 +51,9 @@ where
     A: Serialize + 'static,
     F: Future<Output = Result<A, Report>> + Send + 'static,
 {
-    post(move |State(state), Json(request)| answer(state, request).map(|it| Answer::Ok(Json(it?))))
+    post(move |State(state), Json(request)| {
+        answer(state, request).map(|it| JsonResult::Ok(Json(it?)))
+    })
 }
 
 /// Binds the socket of a data directory, whose lock this process holds. Only the user of this
@@ -59,7 +61,7 @@ where
 pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
     let path = data_dir.join(SOCKET);
     let bind = || {
-        let (_directory, short) = short(data_dir)?;
+        let (_directory, short) = short_socket_path(data_dir)?;
         let listener = Listener::unix(&short)?;
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         Ok(listener)

@@ -1,4 +1,4 @@
-//! [`Target`]: the member to which a command sends queries, on this machine or at an endpoint.
+//! [`QueryTarget`]: the member to which a command sends queries, on this machine or at an endpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,28 +6,28 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::Admin;
+use super::client::AdminClient;
 use super::probe::{Probe, query};
-use super::remote::{Remote, report};
+use super::remote::{RemoteCluster, report};
 use kat_server::errors::{Failure, Kind, Report};
-use kat_server::member::ForAll;
-use kat_server::member::status::Asked;
-use kat_wire::transport::Answered;
+use kat_server::member::QueryAllArguments;
+use kat_server::member::status::PingResponse;
+use kat_wire::transport::MemberAnswer;
 
 /// The extra timeout for a member that forwards a query to all members, added to their timeout.
-const MARGIN: Duration = Duration::from_secs(5);
+const FORWARD_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// The member to which a command sends queries; cheap to clone. Its connections belong to the Tokio
 /// runtime of its first query.
 #[derive(Clone)]
-pub enum Target {
+pub enum QueryTarget {
     /// The node of a local data directory, reached through its admin socket.
-    Node(Admin),
+    Node(AdminClient),
     /// One of several client endpoints, preferably a member that serves linearizable reads.
-    Remote(Arc<Remote>),
+    Remote(Arc<RemoteCluster>),
 }
 
-impl Target {
+impl QueryTarget {
     /// Sends the named query, and decodes the response. `limit` is the timeout.
     pub async fn ask<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -35,10 +35,10 @@ impl Target {
         arguments: &Q,
         limit: Duration,
     ) -> Result<A, Failure> {
-        let Target::Node(admin) = self else {
+        let QueryTarget::Node(admin) = self else {
             return Ok(self.ask_named(name, arguments, limit).await?.0);
         };
-        let arguments = serde_json::to_vec(arguments).map_err(|why| garbled(name, &why))?;
+        let arguments = serde_json::to_vec(arguments).map_err(|why| malformed_query(name, &why))?;
         admin.query(name, arguments, limit).await
     }
 
@@ -48,19 +48,22 @@ impl Target {
         name: &str,
         arguments: &Q,
         limit: Duration,
-    ) -> Result<(A, Asked), Failure> {
-        let arguments = serde_json::to_vec(arguments).map_err(|why| garbled(name, &why))?;
+    ) -> Result<(A, PingResponse), Failure> {
+        let arguments = serde_json::to_vec(arguments).map_err(|why| malformed_query(name, &why))?;
         match self {
-            Target::Node(admin) => {
+            QueryTarget::Node(admin) => {
                 let asked = admin.asked().await?;
                 Ok((admin.query(name, arguments, limit).await?, asked))
             }
-            Target::Remote(remote) => {
+            QueryTarget::Remote(remote) => {
                 let Probe { connection, asked, .. } = Box::pin(remote.choose(name)).await?;
                 let answer = query(&connection, name, arguments.into(), limit).await;
                 let answer =
                     answer.map_err(|why| report(name, &vec![(connection.url.clone(), why)]))?;
-                Ok((serde_json::from_slice(&answer).map_err(|why| garbled(name, &why))?, asked))
+                Ok((
+                    serde_json::from_slice(&answer).map_err(|why| malformed_query(name, &why))?,
+                    asked,
+                ))
             }
         }
     }
@@ -72,14 +75,20 @@ impl Target {
         name: &str,
         arguments: &Q,
         limit: Duration,
-    ) -> Result<Vec<Answered<A>>, Failure> {
-        let arguments = serde_json::to_value(arguments).map_err(|why| garbled(name, &why))?;
-        self.ask("all", &ForAll { name: name.to_owned(), arguments, limit }, limit + MARGIN).await
+    ) -> Result<Vec<MemberAnswer<A>>, Failure> {
+        let arguments =
+            serde_json::to_value(arguments).map_err(|why| malformed_query(name, &why))?;
+        self.ask(
+            "all",
+            &QueryAllArguments { name: name.to_owned(), arguments, limit },
+            limit + FORWARD_TIMEOUT_MARGIN,
+        )
+        .await
     }
 }
 
 /// Returns the error for query arguments or a response that this release cannot encode or decode.
-pub(crate) fn garbled(name: &str, why: &serde_json::Error) -> Report {
+pub(crate) fn malformed_query(name: &str, why: &serde_json::Error) -> Report {
     let what = format!("the query {name} has an unexpected form");
     Kind::QUERY.report(what, "run the command with the same release as the members").because(why)
 }

@@ -7,14 +7,14 @@ use std::thread;
 
 use rustix::fs::{Advice, fadvise};
 
-use super::input::shown;
+use super::input::display_name;
 use super::progress::Progress;
-use kat_core::store::{Examined, ImportError, VisitKey, examine_snapshot, verify_snapshot};
+use kat_core::store::{ImportError, SnapshotContents, VisitKey, examine_snapshot, verify_snapshot};
 use kat_server::errors::{Kind, Report, newer};
 
 /// Whether a snapshot file must end with its SHA-256 hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Hash {
+pub(crate) enum HashPolicy {
     /// The hash is required, so that all damage is detected.
     Required,
     /// The hash may be missing, as in a plain copy of a member's database.
@@ -26,12 +26,12 @@ pub(crate) enum Hash {
 pub(crate) fn check(
     path: &Path,
     file: &File,
-    hash: Hash,
+    hash: HashPolicy,
     progress: &Progress,
     visit: &mut VisitKey<'_>,
-) -> Result<Examined, Report> {
+) -> Result<SnapshotContents, Report> {
     let bad = |why: &dyn Display| {
-        let what = format!("{} is not an intact snapshot", shown(path));
+        let what = format!("{} is not an intact snapshot", display_name(path));
         let fix = "use another file: kat-agent snapshot list   shows those of this node";
         progress.or_interrupted(Kind::BAD_SNAPSHOT.report(what, fix).because(why))
     };
@@ -43,12 +43,12 @@ pub(crate) fn check(
         (hash.join().expect("a panic ends the process"), examined)
     });
     let examined = examined.map_err(|why| match why {
-        ImportError::Newer(version) => progress.or_interrupted(newer(shown(path), &version)),
+        ImportError::Newer(version) => progress.or_interrupted(newer(display_name(path), &version)),
         ImportError::Damaged(why) => bad(&why),
     })?;
     let has_hash = has_hash.map_err(|why| bad(&why))?;
-    if !has_hash && hash == Hash::Required {
-        let what = format!("{} has no hash: damage to it would not be noticed", shown(path));
+    if !has_hash && hash == HashPolicy::Required {
+        let what = format!("{} has no hash: damage to it would not be noticed", display_name(path));
         let fix = "use a file that was written by kat-agent snapshot save\n\
                    or, for the database of a member that was stopped, add --skip-hash-check";
         return Err(Kind::BAD_SNAPSHOT.report(what, fix));
@@ -83,7 +83,7 @@ mod tests {
         let path = folder.path().join("home.db");
         fs::write(&path, bolt::write(fill, |_| Vec::new()).unwrap()).unwrap();
         let (file, progress) = (File::open(&path).unwrap(), Progress::default());
-        let report = check(&path, &file, Hash::Required, &progress, &mut |_| {}).unwrap_err();
+        let report = check(&path, &file, HashPolicy::Required, &progress, &mut |_| {}).unwrap_err();
         assert!(report.is_newer() && report.what.ends_with("home.db was written by kat 9.8.7"));
         assert_eq!(report.fix, "install kat 9.8.7 or newer");
     }

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::names::Owner;
-use crate::data_dir::state_file::{Contents, inspect};
+use super::names::BackupOwner;
+use crate::data_dir::state_file::{DataDirContents, inspect};
 use crate::files::{read_json, write_json};
 
 const ENDING: &str = ".owner";
@@ -33,16 +33,16 @@ impl Claim {
     }
 
     /// Writes the claim into a backup directory, unless it is there already.
-    pub(super) fn write(&self, directory: &Path, owner: &Owner) -> io::Result<()> {
+    pub(super) fn write(&self, directory: &Path, owner: &BackupOwner) -> io::Result<()> {
         write_json(&file_of(directory, owner), self)
     }
 
     /// Returns whether the claim's data directory is known to hold no node of `owner`'s cluster any
     /// more.
-    pub(super) fn has_lapsed(&self, owner: &Owner) -> bool {
+    pub(super) fn has_lapsed(&self, owner: &BackupOwner) -> bool {
         self.host == host()
             && match inspect(&self.data_dir) {
-                Ok(Contents::Node(record)) => Owner::of(&record).uid != owner.uid,
+                Ok(DataDirContents::Node(record)) => BackupOwner::of(&record).uid != owner.uid,
                 Ok(_) => true,
                 // The directory may belong to another user.
                 Err(_) => false,
@@ -51,7 +51,7 @@ impl Claim {
 }
 
 /// Returns the claims that nodes of `owner`'s cluster have written into a backup directory.
-pub(super) fn of_cluster(directory: &Path, owner: &Owner) -> Vec<Claim> {
+pub(super) fn of_cluster(directory: &Path, owner: &BackupOwner) -> Vec<Claim> {
     let is_claim = |name: &str| name.starts_with(&prefix(owner)) && name.ends_with(ENDING);
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_claim));
@@ -59,15 +59,15 @@ pub(super) fn of_cluster(directory: &Path, owner: &Owner) -> Vec<Claim> {
 }
 
 /// Returns the claim that the node `owner` has written into a backup directory, if any.
-pub(super) fn of_node(directory: &Path, owner: &Owner) -> Option<Claim> {
+pub(super) fn of_node(directory: &Path, owner: &BackupOwner) -> Option<Claim> {
     read_json(&file_of(directory, owner))
 }
 
-fn file_of(directory: &Path, owner: &Owner) -> PathBuf {
+fn file_of(directory: &Path, owner: &BackupOwner) -> PathBuf {
     directory.join(format!("{}{}{ENDING}", prefix(owner), owner.node))
 }
 
-fn prefix(owner: &Owner) -> String {
+fn prefix(owner: &BackupOwner) -> String {
     format!(".{}_{}_", owner.cluster, owner.uid)
 }
 

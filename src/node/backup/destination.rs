@@ -35,7 +35,8 @@ impl Destination {
                 return Err(Kind::IO.report(what, fix).because(quoted(target)));
             }
         }
-        let obstacle = pinned(&member).or_else(|| is_mount_point(&member).then(|| member.clone()));
+        let obstacle =
+            find_link_or_mount(&member).or_else(|| is_mount_point(&member).then(|| member.clone()));
         if let Some(path) = obstacle {
             let what = format!("{} is a link or a mount point", path.display());
             let why = "a restore could not keep the store on that disk; nothing was changed";
@@ -44,7 +45,7 @@ impl Destination {
         }
         let is_writable = |parent: &Path| access(parent, Access::WRITE_OK).is_ok();
         let can_move = !is_mount_point(&whole) && whole.parent().is_some_and(is_writable);
-        Ok(match !whole.exists() || can_move && pinned(&whole).is_none() {
+        Ok(match !whole.exists() || can_move && find_link_or_mount(&whole).is_none() {
             true => Destination::Whole(whole),
             false => Destination::Member(member),
         })
@@ -76,7 +77,7 @@ fn resolve(path: &Path) -> PathBuf {
 
 /// Returns a symbolic link or mount point inside `directory`, which renaming the directory would
 /// move too.
-fn pinned(directory: &Path) -> Option<PathBuf> {
+fn find_link_or_mount(directory: &Path) -> Option<PathBuf> {
     let mut paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     paths.find(|path| path.is_symlink() || is_mount_point(path))
 }

@@ -14,20 +14,20 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::claims::{self, Claim};
-use super::names::Owner;
+use super::names::BackupOwner;
 use crate::data_dir::lineage::predecessors;
 use crate::data_dir::mounts::{AbsentMount, Evidence, absent_mount, mount_of};
 use crate::data_dir::paths::{Paths, choose};
-use crate::data_dir::place::{self, Place};
-use crate::data_dir::state_file::{Contents, inspect};
+use crate::data_dir::place::{self, DataDirectory};
+use crate::data_dir::state_file::{DataDirContents, inspect};
 use crate::files::{read_json, write_json};
 use kat_proto::paths::with_suffix;
 use kat_server::config::{Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::MEMBER;
 
-/// The file in the `member` directory that holds [`Recorded`].
-const RECORDED: &str = "backups.json";
+/// The file in the `member` directory that holds [`BackupRecord`].
+const BACKUP_RECORD_FILE: &str = "backups.json";
 
 /// The default data and backup directories, for a user and for the system, relative to their common
 /// parent.
@@ -36,7 +36,7 @@ const LAYOUTS: [(&str, &str); 2] = [("kat/etcd", "kat/backups"), ("kat-agent/etc
 /// The content of `backups.json`: the data and backup directories with which a node last ran.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Recorded {
+struct BackupRecord {
     /// The data directory, with links resolved. A copy of it elsewhere does not own the backups.
     data_dir: PathBuf,
     backup_path: PathBuf,
@@ -50,7 +50,7 @@ struct Recorded {
 
 /// Returns the directories of the node, or else those in which `init` would make a node: an
 /// operator who has lost a machine begins on an empty one.
-pub(crate) fn find(inputs: &Inputs) -> Result<Place, Failure> {
+pub(crate) fn find(inputs: &Inputs) -> Result<DataDirectory, Failure> {
     match of_node(inputs.clone()) {
         Err(Failure::Config(why)) if why.is_nothing() => {}
         found => return found,
@@ -58,40 +58,40 @@ pub(crate) fn find(inputs: &Inputs) -> Result<Place, Failure> {
     let config = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
     let contents = inspect(&paths.data_dir)?;
-    Ok(Place { config, paths, contents })
+    Ok(DataDirectory { config, paths, contents })
 }
 
 /// Returns the directories of the existing node. A configured `backupPath` is overridden only if
 /// the data directory is a copy.
-pub(crate) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
+pub(crate) fn of_node(inputs: Inputs) -> Result<DataDirectory, Failure> {
     let mut place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
     if place.config.spec.backup_path.is_none()
-        && let Some(found) = recorded(data_dir).or_else(|| by_layout(data_dir))
+        && let Some(found) = recorded_backup_dir(data_dir).or_else(|| by_layout(data_dir))
     {
         place.paths.backup_path = found;
     }
-    place.paths.backup_path = own(&place.paths);
+    place.paths.backup_path = own_backup_dir(&place.paths);
     Ok(place)
 }
 
 /// Returns the backup directory that a node may write to. For a copied data directory this reads
 /// `backupPath`, whose disk may hang.
-pub(crate) fn own(paths: &Paths) -> PathBuf {
-    let is_taken = present(paths).is_ok_and(|now| now.is_copy) && is_of_another_node(paths);
-    if is_taken { beside(&paths.data_dir) } else { paths.backup_path.clone() }
+pub(crate) fn own_backup_dir(paths: &Paths) -> PathBuf {
+    let is_taken = current_record(paths).is_ok_and(|now| now.is_copy) && is_of_another_node(paths);
+    if is_taken { backup_dir_of_copy(&paths.data_dir) } else { paths.backup_path.clone() }
 }
 
 /// Returns whether another data directory of the cluster has claimed `backupPath`. A copy that has
 /// switched to its own backup directory stays there even after the original is lost, because the
 /// original's backups then matter most.
 fn is_of_another_node(paths: &Paths) -> bool {
-    let (Ok(Contents::Node(record)), Ok(own)) =
+    let (Ok(DataDirContents::Node(record)), Ok(own)) =
         (inspect(&paths.data_dir), Claim::of(&paths.data_dir))
     else {
         return false;
     };
-    let owner = Owner::of(&record);
+    let owner = BackupOwner::of(&record);
     let mut claims = claims::of_cluster(&paths.backup_path, &owner);
     if claims.is_empty() {
         // Nodes of earlier versions leave no claim.
@@ -101,7 +101,7 @@ fn is_of_another_node(paths: &Paths) -> bool {
         let usual = usual.filter_map(|data_dir| Claim::of(&data_dir).ok());
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
-    let has_given_way = beside(&paths.data_dir).exists();
+    let has_given_way = backup_dir_of_copy(&paths.data_dir).exists();
     let is_free = |claim: &Claim| !has_given_way && claim.has_lapsed(&owner);
     // A moved node keeps its backup directory, even if other nodes share that directory.
     let has_moved = claims::of_node(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
@@ -110,7 +110,7 @@ fn is_of_another_node(paths: &Paths) -> bool {
 }
 
 /// Returns the backup directory of a copied data directory: its path with the suffix `-backups`.
-fn beside(data_dir: &Path) -> PathBuf {
+fn backup_dir_of_copy(data_dir: &Path) -> PathBuf {
     with_suffix(&fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.into()), "-backups")
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Rep
             (format!("{} lists it", file.display()), "remove that entry".to_owned())
         }
         Evidence::Seen => {
-            let file = data_dir.join(MEMBER).join(RECORDED);
+            let file = data_dir.join(MEMBER).join(BACKUP_RECORD_FILE);
             (
                 "earlier backups went to a disk there".to_owned(),
                 format!("delete {}", file.display()),
@@ -143,38 +143,38 @@ pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Rep
 
 /// Claims `backupPath` for this node, and records its mount point. The directory must exist, and
 /// its disk must be mounted.
-pub(crate) fn claim(paths: &Paths, owner: &Owner) -> io::Result<()> {
-    let mut now = present(paths)?;
+pub(crate) fn claim(paths: &Paths, owner: &BackupOwner) -> io::Result<()> {
+    let mut now = current_record(paths)?;
     now.mount_point = mount_of(&paths.backup_path, &paths.data_dir);
     let claimed = Claim::of(&paths.data_dir)?.write(&paths.backup_path, owner);
     now.is_copy &= claimed.is_err();
-    write_json(&paths.data_dir.join(MEMBER).join(RECORDED), &now).and(claimed)
+    write_json(&paths.data_dir.join(MEMBER).join(BACKUP_RECORD_FILE), &now).and(claimed)
 }
 
 /// Writes `backups.json` into the directory `member`, unless the file is up to date.
 pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
-    write_json(&member.join(RECORDED), &present(paths)?)
+    write_json(&member.join(BACKUP_RECORD_FILE), &current_record(paths)?)
 }
 
 /// Computes the content of `backups.json` from `paths` and the data directory's earlier record.
-fn present(paths: &Paths) -> io::Result<Recorded> {
+fn current_record(paths: &Paths) -> io::Result<BackupRecord> {
     let (data_dir, backup_path) = (fs::canonicalize(&paths.data_dir)?, paths.backup_path.clone());
     let Some(earlier) = read(&data_dir) else {
         // A restore writes no record into a directory that had no node.
         let is_copy = !predecessors(&data_dir).is_empty();
-        return Ok(Recorded { data_dir, backup_path, mount_point: None, is_copy });
+        return Ok(BackupRecord { data_dir, backup_path, mount_point: None, is_copy });
     };
     let is_copy = earlier.is_copy || earlier.data_dir != data_dir;
-    let has_given_way = backup_path == beside(&data_dir);
+    let has_given_way = backup_path == backup_dir_of_copy(&data_dir);
     let backup_path = if has_given_way { earlier.backup_path } else { backup_path };
-    Ok(Recorded { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
+    Ok(BackupRecord { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
 }
 
-fn read(data_dir: &Path) -> Option<Recorded> {
-    read_json(&data_dir.join(MEMBER).join(RECORDED))
+fn read(data_dir: &Path) -> Option<BackupRecord> {
+    read_json(&data_dir.join(MEMBER).join(BACKUP_RECORD_FILE))
 }
 
-fn recorded(data_dir: &Path) -> Option<PathBuf> {
+fn recorded_backup_dir(data_dir: &Path) -> Option<PathBuf> {
     let recorded = read(data_dir)?;
     (recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
 }

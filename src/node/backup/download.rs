@@ -10,25 +10,25 @@ use tonic::{Status, Streaming};
 
 use super::partial::cannot_write;
 use super::progress::{Progress, interrupted};
-use crate::admin::{Connection, Remote, cause, is_denied, report, status};
+use crate::admin::{Connection, RemoteCluster, cause, is_denied, report, status};
 use kat_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kat_server::errors::{Kind, Report};
 
 const METHOD: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// How long the snapshot stream may be idle before the member's status is checked; also the timeout
 /// of that check.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes a snapshot from one of the endpoints to `out`. Returns a warning if that member may be
 /// stale, because it serves no linearizable read.
 pub(crate) async fn download(
-    remote: &Remote,
+    remote: &RemoteCluster,
     out: impl Write,
     path: &Path,
     progress: &Progress,
 ) -> Result<Option<String>, Report> {
     let work = async {
-        let probe = Box::pin(remote.any("snapshot")).await?;
+        let probe = Box::pin(remote.choose_for_etcd_api("snapshot")).await?;
         copy(&probe.connection, out, path, progress).await?;
         Ok((!probe.asked.is_current).then(|| format!("the snapshot is from {}", probe.asked)))
     };
@@ -77,10 +77,10 @@ async fn next(
     pieces: &mut Streaming<SnapshotResponse>,
 ) -> Result<Option<SnapshotResponse>, Status> {
     loop {
-        if let Ok(piece) = timeout(SILENCE_MAX, pieces.message()).await {
+        if let Ok(piece) = timeout(IDLE_TIMEOUT, pieces.message()).await {
             return piece;
         }
-        status(connection, SILENCE_MAX).await?;
+        status(connection, IDLE_TIMEOUT).await?;
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::tar_entry::is_header;
 
-/// The number of bytes that [`Form::of`] needs: one tar header.
+/// The number of bytes that [`FileFormat::of`] needs: one tar header.
 pub(super) const HEAD_BYTES: usize = 512;
 
 /// The magic number in the first page of a bbolt file, and the offsets of fields in that page.
@@ -16,20 +16,20 @@ const TAR_MAGIC_AT: usize = 257;
 
 /// The format of a file that may hold a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum FileFormat {
     /// A bbolt database. The field is the size, in bytes, that its first page declares.
     Database(u64),
     Gzip,
     Tar,
     Zip,
     /// A recognised format that kat cannot unpack.
-    Foreign(Foreign),
+    Foreign(UnsupportedFormat),
     Unknown,
 }
 
 /// A format that the operator has to convert first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Foreign {
+pub(super) struct UnsupportedFormat {
     /// The format's description, which completes the sentence "FILE is …".
     pub(super) description: &'static str,
     /// A shell command that decodes such a file to standard output, if there is one.
@@ -39,7 +39,7 @@ pub(super) struct Foreign {
 const UTF_16: &str = "UTF-16 text, as the > of Windows PowerShell writes it";
 
 /// The magic bytes, the description and the decoder command of each format that kat cannot unpack.
-const FOREIGN: &[(&[u8], &str, Option<&str>)] = &[
+const UNSUPPORTED_FORMATS: &[(&[u8], &str, Option<&str>)] = &[
     (b"\x28\xb5\x2f\xfd", "compressed with zstd", Some("zstd -dc")),
     (b"\x50\x2a\x4d\x18", "compressed with zstd (pzstd)", Some("zstd -dc")),
     (b"\xfd7zXZ\0", "compressed with xz", Some("xz -dc")),
@@ -74,28 +74,30 @@ const FOREIGN: &[(&[u8], &str, Option<&str>)] = &[
     (b"version https://git-lfs", "a pointer of Git LFS to the real file", None),
 ];
 
-impl Form {
+impl FileFormat {
     /// Recognises a format from up to [`HEAD_BYTES`] bytes.
-    pub(super) fn of(head: &[u8]) -> Form {
+    pub(super) fn of(head: &[u8]) -> FileFormat {
         if field(head, BOLT_MAGIC_AT) == Some(BOLT_MAGIC) {
             let page_bytes = field(head, BOLT_PAGE_BYTES_AT).map_or(0, u32::from_le_bytes);
-            let routes = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
-            return Form::Database(routes.saturating_mul(page_bytes.into()));
+            let pages = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
+            return FileFormat::Database(pages.saturating_mul(page_bytes.into()));
         }
         if head.starts_with(b"\x1f\x8b") {
-            return Form::Gzip;
+            return FileFormat::Gzip;
         }
         if head.starts_with(b"PK\x03\x04") || head.starts_with(b"PK\x05\x06") {
-            return Form::Zip;
+            return FileFormat::Zip;
         }
-        // Check this before `FOREIGN`: a tar archive begins with a file name, which may be any
-        // text.
+        // Check this before `UNSUPPORTED_FORMATS`: a tar archive begins with a file name, which may
+        // be any text.
         if field(head, TAR_MAGIC_AT) == Some(*b"ustar") || is_header(head) {
-            return Form::Tar;
+            return FileFormat::Tar;
         }
-        match FOREIGN.iter().find(|(magic, ..)| head.starts_with(magic)) {
-            Some(&(_, description, decoder)) => Form::Foreign(Foreign { description, decoder }),
-            None => Form::Unknown,
+        match UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
+            Some(&(_, description, decoder)) => {
+                FileFormat::Foreign(UnsupportedFormat { description, decoder })
+            }
+            None => FileFormat::Unknown,
         }
     }
 }

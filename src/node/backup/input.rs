@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-use super::form::{Foreign, Form, HEAD_BYTES};
+use super::form::{FileFormat, HEAD_BYTES, UnsupportedFormat};
 use super::names::{Backup, parse_copy};
 use super::progress::Progress;
-use super::unpack::{UnpackError, Unpacked, Unpacker};
+use super::unpack::{UnpackError, UnpackedSnapshot, Unpacker};
 use kat_server::errors::{Kind, Report, quoted};
 use kat_server::log::printable;
 
@@ -21,7 +21,7 @@ const STDIN: &str = "-";
 const USE_ANOTHER: &str = "use another file: kat-agent snapshot list   shows those of this node";
 
 /// A snapshot as a seekable file. It is not verified yet.
-pub(crate) struct Input {
+pub(crate) struct SnapshotInput {
     pub(crate) file: File,
     /// The modification time of the named file. Copying sets it, so it does not date the snapshot.
     pub(crate) modified: Option<Timestamp>,
@@ -29,9 +29,13 @@ pub(crate) struct Input {
     names: Vec<PathBuf>,
 }
 
-impl Input {
+impl SnapshotInput {
     /// Opens a snapshot. A temporary copy goes near `data_dir` if there is no space elsewhere.
-    pub(crate) fn open(path: &Path, data_dir: &Path, progress: &Progress) -> Result<Input, Report> {
+    pub(crate) fn open(
+        path: &Path,
+        data_dir: &Path,
+        progress: &Progress,
+    ) -> Result<SnapshotInput, Report> {
         let unreadable = |why: io::Error| cannot_read(path, &why);
         let mut file = match path == Path::new(STDIN) {
             true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
@@ -56,22 +60,24 @@ impl Input {
         }
         let directories = temporary_directories(data_dir);
         let mut unpacker = Unpacker::new(&directories, progress);
-        let unpacked = match Form::of(&head) {
+        let unpacked = match FileFormat::of(&head) {
             _ if !metadata.is_file() => unpacker.stream(&mut file, 0),
             // A database whose first page is damaged has a second one.
-            Form::Database(_) | Form::Unknown => Ok(Unpacked { file, name: None }),
-            Form::Zip => unpacker.zip(file, 1),
+            FileFormat::Database(_) | FileFormat::Unknown => {
+                Ok(UnpackedSnapshot { file, name: None })
+            }
+            FileFormat::Zip => unpacker.zip(file, 1),
             _ => unpacker.stream(&mut progress.reader(&file), 0),
         };
         let refused = |why| progress.or_interrupted(refusal(path, why, &directories));
-        let Unpacked { file, name } = unpacked.map_err(refused)?;
+        let UnpackedSnapshot { file, name } = unpacked.map_err(refused)?;
         let names = name.map(PathBuf::from).into_iter().chain(names).collect();
-        Ok(Input { file, modified, names })
+        Ok(SnapshotInput { file, modified, names })
     }
 
     /// Wraps an open snapshot file that has no name.
-    pub(crate) fn of(file: File) -> Input {
-        Input { file, modified: None, names: Vec::new() }
+    pub(crate) fn of(file: File) -> SnapshotInput {
+        SnapshotInput { file, modified: None, names: Vec::new() }
     }
 
     /// Parses the node and the time from the snapshot's file name. Returns `None` unless one of its
@@ -92,7 +98,7 @@ fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// The name of an input in messages.
-pub(crate) fn shown(path: &Path) -> String {
+pub(crate) fn display_name(path: &Path) -> String {
     match path == Path::new(STDIN) {
         true => "standard input".to_owned(),
         false => printable(&path.to_string_lossy()).into_owned(),
@@ -104,18 +110,18 @@ fn cannot_read(path: &Path, why: &io::Error) -> Report {
         io::ErrorKind::PermissionDenied => "run the command as the owner of the file, or as root",
         _ => "correct the name: kat-agent snapshot list   shows the backups of this node",
     };
-    Kind::IO.report(format!("cannot read {}", shown(path)), fix).because(why)
+    Kind::IO.report(format!("cannot read {}", display_name(path)), fix).because(why)
 }
 
 fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
-    let name = shown(path);
+    let name = display_name(path);
     let by_hand = "extract the snapshot yourself, and name that file";
     match why {
         UnpackError::NoSnapshot => {
             let why = "no bbolt database is in it; gzip, tar and zip are unpacked";
             Kind::BAD_SNAPSHOT.report(format!("{name} holds no snapshot"), USE_ANOTHER).because(why)
         }
-        UnpackError::Foreign(Foreign { description, decoder }) => {
+        UnpackError::Foreign(UnsupportedFormat { description, decoder }) => {
             let file = if path.is_file() { printable(&quoted(path)).into() } else { String::new() };
             let fix = decoder.map_or("copy the original file again, as binary data".into(), |it| {
                 format!("{it} {file} | kat-agent snapshot restore - --dry-run")

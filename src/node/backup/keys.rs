@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, with_uid};
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, ClusterKeys, with_uid};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
 
@@ -16,7 +16,7 @@ const PREFIX: &[u8] = b"/kat/";
 
 /// The keys that exist at the last revision of a snapshot.
 #[derive(Default)]
-pub(crate) struct Keys {
+pub(crate) struct SnapshotKeys {
     /// A hash of each existing key, which takes less memory than the key.
     alive: HashSet<u64>,
     hasher: RandomState,
@@ -24,9 +24,9 @@ pub(crate) struct Keys {
     kat: BTreeMap<Vec<u8>, KeyValue>,
 }
 
-impl Keys {
+impl SnapshotKeys {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
-    pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
+    pub(crate) fn add_version(&mut self, row: KeyVersion<'_>) {
         let key = self.hasher.hash_one(row.key);
         if row.version == 0 {
             self.alive.remove(&key);
@@ -65,7 +65,7 @@ impl Keys {
 
     /// Returns the changes with which the restored store begins: they delete kat's leased keys, and
     /// write the UID, name and configuration of `cluster`.
-    pub(crate) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
+    pub(crate) fn changes(&self, cluster: &ClusterKeys) -> Vec<KeyValue> {
         let config = with_uid(&cluster.stored.cluster_json, &cluster.uid);
         let wanted = [
             (CLUSTER_UID, &cluster.uid),
@@ -94,7 +94,7 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kat_server::config::Stored;
+    use kat_server::config::StoredConfig;
 
     fn row<'a>(key: &'a str, value: &'a str, version: i64, lease: i64) -> KeyVersion<'a> {
         let (key, value) = (key.as_bytes(), value.as_bytes());
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn the_cluster_stays_and_leased_keys_of_kat_go() {
-        let mut keys = Keys::default();
+        let mut keys = SnapshotKeys::default();
         for row in [
             row("a", "1", 1, 7),
             row("b", "1", 1, 0),
@@ -114,12 +114,12 @@ mod tests {
             row("/kat/orders/1", "reboot", 1, 8),
             row("/kat/orders/1", "reboot", 2, 0),
         ] {
-            keys.take(row);
+            keys.add_version(row);
         }
         assert_eq!(keys.count(), 5);
         assert_eq!(keys.text(CLUSTER_UID).as_deref(), Some("old"));
-        let stored = Stored { name: "home".into(), cluster_json: "{}".into() };
-        let changes = keys.changes(&Cluster { uid: "new".into(), stored });
+        let stored = StoredConfig { name: "home".into(), cluster_json: "{}".into() };
+        let changes = keys.changes(&ClusterKeys { uid: "new".into(), stored });
         let told: Vec<_> = changes
             .iter()
             .map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.version))

@@ -42,7 +42,7 @@ mod unpack;
 pub(super) mod write;
 
 pub(super) use self::routes::routes;
-pub(super) use ownership::give_back;
+pub(super) use ownership::restore_ownership;
 pub use progress::Progress;
 pub(super) use reclaim::{reclaim, reclaimable};
 pub(super) use schedule::run;

@@ -12,20 +12,20 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::data_dir::state_file::Record;
+use crate::data_dir::state_file::NodeRecord;
 
 /// The file name extension of a backup.
-const ENDING: &str = ".db";
+const BACKUP_EXTENSION: &str = ".db";
 /// The file name extension of a backup that is still being written.
-const PARTIAL: &str = ".part";
+const PARTIAL_EXTENSION: &str = ".part";
 /// The `strftime` format of the UTC time in a backup's name.
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The number of characters of the cluster UID in a backup's name.
 const UID_LENGTH: usize = 8;
 
 /// The cluster and node whose store a backup holds, as its file name gives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct BackupOwner {
     pub(crate) cluster: String,
     pub(crate) uid: String,
     pub(crate) node: String,
@@ -35,16 +35,16 @@ pub(crate) struct Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backup {
     pub(crate) path: PathBuf,
-    pub(crate) owner: Owner,
+    pub(crate) owner: BackupOwner,
     pub(crate) time: Timestamp,
     pub(crate) revision: i64,
 }
 
-impl Owner {
+impl BackupOwner {
     /// Returns the backup owner for the node of a `kat-state.json`.
-    pub(crate) fn of(record: &Record) -> Owner {
+    pub(crate) fn of(record: &NodeRecord) -> BackupOwner {
         let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_LENGTH);
-        Owner {
+        BackupOwner {
             cluster: record.cluster_name.clone(),
             uid: uid.collect(),
             node: record.node_name.clone(),
@@ -52,25 +52,26 @@ impl Owner {
     }
 
     fn prefix(&self) -> String {
-        let Owner { cluster, uid, node } = self;
+        let BackupOwner { cluster, uid, node } = self;
         format!("{cluster}_{uid}_{node}_")
     }
 
     /// Returns the file name for a backup of `revision` that began at `time`.
     pub(crate) fn file(&self, time: Timestamp, revision: i64) -> String {
-        format!("{}{}_r{revision}{ENDING}", self.prefix(), time.strftime(TIME))
+        format!("{}{}_r{revision}{BACKUP_EXTENSION}", self.prefix(), time.strftime(TIME_FORMAT))
     }
 
     /// Returns the temporary file name under which a backup is written.
     pub(crate) fn partial_file(&self, time: Timestamp) -> String {
-        format!("{}{}{PARTIAL}", self.prefix(), time.strftime(TIME))
+        format!("{}{}{PARTIAL_EXTENSION}", self.prefix(), time.strftime(TIME_FORMAT))
     }
 
     /// The unfinished files of this node in a directory.
     pub(crate) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let is_partial = |name: &str| {
-            let time =
-                name.strip_prefix(&self.prefix()).and_then(|rest| rest.strip_suffix(PARTIAL));
+            let time = name
+                .strip_prefix(&self.prefix())
+                .and_then(|rest| rest.strip_suffix(PARTIAL_EXTENSION));
             time.and_then(parse_time).is_some()
         };
         let names = names(directory)?.into_iter().filter(|name| is_partial(name));
@@ -110,22 +111,22 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Reads the name of a backup. Clusters and nodes have no underscore in their names.
 fn parse(directory: &Path, name: &str) -> Option<Backup> {
-    let parts: Vec<&str> = name.strip_suffix(ENDING)?.split('_').collect();
+    let parts: Vec<&str> = name.strip_suffix(BACKUP_EXTENSION)?.split('_').collect();
     let [cluster, uid, node, time, revision] = parts[..] else { return None };
-    let owner = Owner { cluster: cluster.into(), uid: uid.into(), node: node.into() };
+    let owner = BackupOwner { cluster: cluster.into(), uid: uid.into(), node: node.into() };
     let revision = revision.strip_prefix('r')?.parse().ok()?;
     Some(Backup { path: directory.join(name), owner, time: parse_time(time)?, revision })
 }
 
 /// Reads the name of a backup, or of a compressed copy of one, such as `NAME.db.gz`.
 pub(crate) fn parse_copy(path: &Path) -> Option<Backup> {
-    let (stem, _) = path.file_name()?.to_str()?.rsplit_once(ENDING)?;
-    let backup = parse(Path::new(""), &format!("{stem}{ENDING}"))?;
+    let (stem, _) = path.file_name()?.to_str()?.rsplit_once(BACKUP_EXTENSION)?;
+    let backup = parse(Path::new(""), &format!("{stem}{BACKUP_EXTENSION}"))?;
     Some(Backup { path: path.to_owned(), ..backup })
 }
 
 fn parse_time(text: &str) -> Option<Timestamp> {
-    let time = DateTime::strptime(TIME, text).ok()?;
+    let time = DateTime::strptime(TIME_FORMAT, text).ok()?;
     TimeZone::UTC.to_timestamp(time).ok()
 }
 
@@ -136,7 +137,7 @@ mod tests {
     #[test]
     fn backups_are_found_by_their_names() {
         let folder = tempfile::tempdir().unwrap();
-        let owner = |node: &str| Owner {
+        let owner = |node: &str| BackupOwner {
             cluster: "my-home".into(),
             uid: "7f3c2a1b".into(),
             node: node.into(),

@@ -36,14 +36,14 @@ impl User {
     /// Changes the owner of root's files at and below `path` to this user; does nothing unless the
     /// process is root. Symbolic links are not followed, and files with several hard links are
     /// skipped.
-    pub(crate) fn give(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn chown_tree(self, path: &Path) -> io::Result<()> {
         if !geteuid().is_root() {
             return Ok(());
         }
         let found = fs::symlink_metadata(path)?;
         if found.is_dir() {
             for entry in fs::read_dir(path)? {
-                self.give(&entry?.path())?;
+                self.chown_tree(&entry?.path())?;
             }
         }
         let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
@@ -58,16 +58,16 @@ impl User {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        missing.last().map_or(Ok(()), |outermost| self.give(outermost))
+        missing.last().map_or(Ok(()), |outermost| self.chown_tree(outermost))
     }
 }
 
 /// Changes the owner of the store, `kat-state.json` and the lock file to the data directory's
 /// owner.
-pub(crate) fn give_back(data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn restore_ownership(data_dir: &Path) -> Result<(), Report> {
     let user = User::of(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     // The trailing `.` follows `member` if it is a symbolic link.
     let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
     let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());
-    paths.try_for_each(|path| user.give(&path).map_err(|why| disk("hand over", &path, &why)))
+    paths.try_for_each(|path| user.chown_tree(&path).map_err(|why| disk("hand over", &path, &why)))
 }

@@ -1,4 +1,4 @@
-//! [`Partial`]: a file that is renamed to its final name when it is complete.
+//! [`PartialFile`]: a file that is renamed to its final name when it is complete.
 //!
 //! Until then it has a temporary name, and is locked. After a crash the lock is free, which
 //! distinguishes an abandoned file from one that a process is still writing.
@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
-use super::names::Owner;
+use super::names::BackupOwner;
 use kat_core::engine::pinned;
 use kat_core::engine::synced::sync_directory;
 use kat_server::errors::{Kind, Report};
@@ -28,17 +28,17 @@ const NAME_ATTEMPTS_MAX: usize = 50;
 const NAME_PAUSE: Duration = Duration::from_millis(200);
 
 /// A file that is being written under a temporary name. Dropping it before `publish` deletes it.
-pub struct Partial {
+pub struct PartialFile {
     file: File,
     path: PathBuf,
 }
 
-impl Partial {
+impl PartialFile {
     /// Creates and locks a file with mode 0600, replacing a partial file that a crash has left.
-    pub fn create(path: PathBuf) -> io::Result<Partial> {
+    pub fn create(path: PathBuf) -> io::Result<PartialFile> {
         remove_abandoned(&path)?;
         let file = pinned::open(&path, |it| it.read(true).create_new(true).mode(0o600))?;
-        let partial = Partial { file, path };
+        let partial = PartialFile { file, path };
         match flock(&partial.file, FlockOperation::NonBlockingLockExclusive) {
             Err(why) if !is_unsupported(why) => Err(why.into()),
             _ => Ok(partial),
@@ -47,10 +47,13 @@ impl Partial {
 
     /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
     /// so this blocks until the next second if the node or a command has used the current one.
-    pub(crate) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
+    pub(crate) fn of_backup(
+        directory: &Path,
+        owner: &BackupOwner,
+    ) -> io::Result<(PartialFile, Timestamp)> {
         for _ in 0..NAME_ATTEMPTS_MAX {
             let time = Timestamp::now();
-            match Partial::create(directory.join(owner.partial_file(time))) {
+            match PartialFile::create(directory.join(owner.partial_file(time))) {
                 Ok(partial) => {
                     let backups = owner.backups(directory, time)?;
                     if backups.iter().all(|it| it.time.as_second() != time.as_second()) {
@@ -81,7 +84,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // A file that was published is not there any more.
         pinned::remove_file(&self.path).ok();
@@ -169,16 +172,16 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [part, name] = ["a.part", "a"].map(|name| folder.path().join(name));
         fs::write(&part, "left by a crash").unwrap();
-        let partial = Partial::create(part.clone()).unwrap();
+        let partial = PartialFile::create(part.clone()).unwrap();
         partial.file().write_all(b"new").unwrap();
         remove_abandoned(&part).unwrap();
         assert!(part.exists(), "it is being written");
-        assert!(Partial::create(part.clone()).is_err(), "one process at a time writes it");
+        assert!(PartialFile::create(part.clone()).is_err(), "one process at a time writes it");
         partial.publish(&name).unwrap();
         assert_eq!(fs::read(&name).unwrap(), b"new");
         assert!(!part.exists());
 
-        let partial = Partial::create(part.clone()).unwrap();
+        let partial = PartialFile::create(part.clone()).unwrap();
         let refused = partial.publish(&name).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read(&name).unwrap(), b"new", "an existing file stays");

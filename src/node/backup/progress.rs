@@ -83,8 +83,8 @@ impl Progress {
 
     /// Returns a reader of `file` from its beginning that counts the bytes as progress. Each reader
     /// has its own offset.
-    pub(crate) fn reader<'a>(&self, file: &'a File) -> Counted<'a> {
-        Counted { file, position: 0, progress: self.clone() }
+    pub(crate) fn reader<'a>(&self, file: &'a File) -> ProgressReader<'a> {
+        ProgressReader { file, position: 0, progress: self.clone() }
     }
 }
 
@@ -93,13 +93,13 @@ pub(crate) fn interrupted() -> Report {
 }
 
 /// A file reader with its own offset, which counts the bytes read as progress.
-pub(crate) struct Counted<'a> {
+pub(crate) struct ProgressReader<'a> {
     file: &'a File,
     position: u64,
     progress: Progress,
 }
 
-impl Read for Counted<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let length = self.file.read_at(bytes, self.position)?;
         self.position += length as u64;
@@ -108,7 +108,7 @@ impl Read for Counted<'_> {
     }
 }
 
-impl Seek for Counted<'_> {
+impl Seek for ProgressReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let moved = match to {
             SeekFrom::Start(position) => Some(position),

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use jiff::Timestamp;
 
-use super::check::{Hash, check};
+use super::check::{HashPolicy, check};
 use super::directory;
-use super::names::{Backup, Owner};
+use super::names::{Backup, BackupOwner};
 use super::progress::Progress;
 use super::retention::Retention;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{Contents, inspect};
+use crate::data_dir::state_file::{DataDirContents, inspect};
 use crate::space::are_on_one_disk;
 use kat_core::engine::pinned;
 use kat_server::config::Spec;
@@ -30,25 +30,26 @@ pub(crate) fn reclaim(
 ) -> io::Result<bool> {
     let is_intact = |backup: &Backup| {
         let (path, progress) = (&backup.path, Progress::default());
-        File::open(path)
-            .is_ok_and(|file| check(path, &file, Hash::Required, &progress, &mut |_| {}).is_ok())
+        File::open(path).is_ok_and(|file| {
+            check(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
+        })
     };
-    let backups = beside_the_store(paths)?;
+    let backups = backups_on_store_disk(paths)?;
     make_space(&backups, Retention::of(spec), missing, is_intact, is_space_held)
 }
 
 /// Returns the bytes that [`reclaim`] can free.
 pub(crate) fn reclaimable(paths: &Paths) -> u64 {
-    let backups = beside_the_store(paths).unwrap_or_default();
+    let backups = backups_on_store_disk(paths).unwrap_or_default();
     backups.iter().skip(1).map(bytes).sum()
 }
 
 /// Returns this node's backups, the newest first, if they are on the same disk as the store.
-fn beside_the_store(paths: &Paths) -> io::Result<Vec<Backup>> {
-    let directory = directory::own(paths);
+fn backups_on_store_disk(paths: &Paths) -> io::Result<Vec<Backup>> {
+    let directory = directory::own_backup_dir(paths);
     match inspect(&paths.data_dir) {
-        Ok(Contents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
-            Owner::of(&record).backups(&directory, Timestamp::now())
+        Ok(DataDirContents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
+            BackupOwner::of(&record).backups(&directory, Timestamp::now())
         }
         _ => Ok(Vec::new()),
     }
@@ -133,7 +134,8 @@ mod tests {
 
     /// Makes six files of 1000 bytes, and returns a function that lists those that are left.
     fn six_backups(folder: &Path) -> impl Fn() -> Vec<Backup> {
-        let owner = Owner { cluster: "home".into(), uid: "7f3c2a1b".into(), node: "a".into() };
+        let owner =
+            BackupOwner { cluster: "home".into(), uid: "7f3c2a1b".into(), node: "a".into() };
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         for age in 0..6 {
             let time = Timestamp::from_second(now.as_second() - 60 * age).unwrap();

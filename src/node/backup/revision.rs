@@ -9,10 +9,10 @@ use std::thread;
 
 use jiff::Timestamp;
 
-use super::names::{Owner, all};
+use super::names::{BackupOwner, all};
 use super::routes::REVISION_PATH;
-use crate::admin::Admin;
-use crate::data_dir::state_file::Record;
+use crate::admin::AdminClient;
+use crate::data_dir::state_file::NodeRecord;
 use crate::options::replica_options;
 use kat_server::config::Config;
 use kat_server::member::{Lock, StoppedMember};
@@ -40,14 +40,14 @@ pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
 fn of_running_node(data_dir: &Path) -> Option<i64> {
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        runtime.block_on(Admin::of(data_dir).get(REVISION_PATH)).ok()
+        runtime.block_on(AdminClient::of(data_dir).get(REVISION_PATH)).ok()
     };
     thread::scope(|scope| scope.spawn(ask).join().ok()?)
 }
 
 /// Returns the highest revision in the names of the cluster's backups, which outlive the store.
-pub(crate) fn of_backups(directory: &Path, record: &Record) -> Option<i64> {
-    let uid = Owner::of(record).uid;
+pub(crate) fn of_backups(directory: &Path, record: &NodeRecord) -> Option<i64> {
+    let uid = BackupOwner::of(record).uid;
     let backups = all(directory, Timestamp::now()).ok()?.into_iter();
     let revisions = backups.filter(|backup| backup.owner.uid == uid).map(|backup| backup.revision);
     revisions.filter(|revision| *revision <= REVISION_MAX).max()

@@ -14,31 +14,31 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::write::{Observed, in_background};
-use crate::admin::Refusal;
+use super::write::{ObservedWriter, in_background};
+use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
 use kat_server::errors::Kind;
 
 /// The admin socket route that streams a snapshot.
-pub(crate) const PATH: &str = "/snapshot";
+pub(crate) const SNAPSHOT_ROUTE: &str = "/snapshot";
 /// The admin socket route that returns the store's revision.
 pub(crate) const REVISION_PATH: &str = "/snapshot/revision";
 /// The response header with the snapshot's size in bytes, without the hash.
-pub(crate) const SIZE: &str = "kat-snapshot-bytes";
+pub(crate) const SNAPSHOT_SIZE_HEADER: &str = "kat-snapshot-bytes";
 
 /// The size of one chunk of a streamed snapshot, in bytes.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of chunks that are queued for the command before the writing thread blocks.
-const PIECES_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// Returns the admin socket routes for snapshots.
 pub(crate) fn routes() -> Router<NodeContext> {
     let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
-    Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))
+    Router::new().route(SNAPSHOT_ROUTE, get(snapshot)).route(REVISION_PATH, get(revision))
 }
 
-async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal> {
-    let (out, pieces) = mpsc::channel(PIECES_MAX);
+async fn snapshot(State(local): State<NodeContext>) -> Result<Response, ErrorResponse> {
+    let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let (size, begun) = oneshot::channel();
     let reader = local.replica.reader().clone();
     // The thread ends when the channel closes; there is no result to wait for.
@@ -49,7 +49,7 @@ async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal>
         };
         let begin = |bytes| {
             size.send(bytes).ok();
-            BufWriter::with_capacity(PIECE_BYTES, Observed(io::sink(), send))
+            BufWriter::with_capacity(CHUNK_BYTES, ObservedWriter(io::sink(), send))
         };
         let written = reader.snapshot(begin).and_then(|mut out| out.flush());
         if let Err(why) = written {
@@ -60,6 +60,6 @@ async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal>
     let bytes: u64 = begun.await.map_err(|_ended| {
         Kind::STORE.report("the node cannot read its store", "read the log of the node")
     })?;
-    let head = [(SIZE, bytes.to_string())];
+    let head = [(SNAPSHOT_SIZE_HEADER, bytes.to_string())];
     Ok((head, Body::from_stream(ReceiverStream::new(pieces))).into_response())
 }

@@ -19,26 +19,26 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
-use super::check::{Hash, check, drop_from_memory};
-use super::names::{Backup, Owner};
-use super::partial::{Partial, cannot_write, remove_abandoned};
+use super::check::{HashPolicy, check, drop_from_memory};
+use super::names::{Backup, BackupOwner};
+use super::partial::{PartialFile, cannot_write, remove_abandoned};
 use super::progress::Progress;
 use super::reclaim::{delete, make_space};
 use super::retention::Retention;
 use super::revision::REVISIONS_SKIPPED;
 use super::write::{in_background, write_backup};
 use super::{claims, directory};
-use crate::context::memory::TAKE_OVER;
+use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
-use crate::space::{are_on_one_disk, measure};
-use kat_core::engine::pinned::{self, Bookmark, Pin};
+use crate::space::{are_on_one_disk, total_and_free_bytes};
+use kat_core::engine::pinned::{self, DirectoryBookmark, Pin};
 use kat_core::replica::{Doubt, Replica};
-use kat_core::store::Postponed;
+use kat_core::store::SnapshotPostponed;
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
-use kat_server::process::Due;
+use kat_server::process::Deadline;
 
 /// The delay before a failed backup is retried. No configured backup interval is shorter.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -46,18 +46,18 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 const EMPTY_REVISION: i64 = 1;
 const LOOK_FOR_KEYS_EVERY: Duration = Duration::from_secs(1);
 /// How often the node rescans for its newest backup, because a command may have saved one.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// Backups leave 1/`RESERVED_PART` of a file system free if the store or the root directory is on
-/// it.
-const RESERVED_PART: u64 = 10;
+const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Backups leave 1/`RESERVED_SPACE_DIVISOR` of a file system free if the store or the root
+/// directory is on it.
+const RESERVED_SPACE_DIVISOR: u64 = 10;
 /// The upper limit, in bytes, of the free space that backups leave on a file system.
 const RESERVED_BYTES_MAX: u64 = 1 << 30;
 
 /// The state that the backup scheduler carries from one attempt to the next.
 #[derive(Clone, Default)]
-struct Earlier {
+struct SchedulerState {
     /// The backup that was verified last.
-    checked: Option<Checked>,
+    checked: Option<VerifiedBackup>,
     /// Whether old backups were deleted and there is still too little space.
     is_space_held: bool,
     /// Whether it was logged that `backupPath` belongs to another node.
@@ -67,7 +67,7 @@ struct Earlier {
     /// The failure that was logged last, unless a backup has succeeded since.
     failure: Option<String>,
     /// Identifies the backup directory in use, to detect that another one has taken its path.
-    bookmark: Bookmark,
+    bookmark: DirectoryBookmark,
 }
 
 /// Backs up this node's store at the configured interval. Never returns.
@@ -76,8 +76,8 @@ pub(crate) async fn run(local: NodeContext) {
         tracing::debug!(%why, "cannot record the directory of backups");
     }
     add_gauges(&local);
-    let mut earlier = Earlier::default();
-    look(&local, earlier.bookmark.clone()).await;
+    let mut earlier = SchedulerState::default();
+    refresh_newest_backup(&local, earlier.bookmark.clone()).await;
     // This also returns without a quorum, and the store can still be saved.
     local.replica.ready().await.ok();
     // A new cluster begins without keys, and an empty file is no backup.
@@ -88,24 +88,24 @@ pub(crate) async fn run(local: NodeContext) {
     let restored_since = local.replica.reader().revision() - REVISIONS_SKIPPED;
     let newest = local.memory.findings().backup;
     let newest = newest.filter(|it| it.revision > Some(restored_since)).map(|it| it.made);
-    let first = Due::after(first_pause(newest, Timestamp::now(), interval));
+    let first = Deadline::after(first_pause(newest, Timestamp::now(), interval));
     let mut due = Some(first).filter(|_| !interval.is_zero());
     if due.is_none() {
         tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
     }
     loop {
-        let pause = due.map(Due::left);
-        tokio::time::sleep(pause.map_or(LOOK_EVERY, |pause| pause.min(LOOK_EVERY))).await;
+        let pause = due.map(Deadline::left);
+        tokio::time::sleep(pause.map_or(RESCAN_INTERVAL, |pause| pause.min(RESCAN_INTERVAL))).await;
         if due.is_some_and(|due| due.left().is_zero()) {
             let pause = if attempt(&local, &mut earlier).await { interval } else { RETRY_AFTER };
-            due = Some(Due::after(pause));
+            due = Some(Deadline::after(pause));
         }
-        look(&local, earlier.bookmark.clone()).await;
+        refresh_newest_backup(&local, earlier.bookmark.clone()).await;
     }
 }
 
 /// Makes a backup if the store has changed. Returns whether the current store is now backed up.
-async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
+async fn attempt(local: &NodeContext, earlier: &mut SchedulerState) -> bool {
     if local.peers.is_receiving_snapshot() {
         // The store is about to be replaced, and the new one needs the space.
         return false;
@@ -138,7 +138,7 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
         }
         Ok(Outcome::NoVoter) => return false,
         Ok(Outcome::Postponed) => {
-            let why = Postponed.to_string();
+            let why = SnapshotPostponed.to_string();
             tracing::info!(event = "backup_postponed", why, "A backup is postponed by a minute");
             return false;
         }
@@ -148,20 +148,20 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
         }
     };
     (earlier.checked, earlier.failure) = (Some(checked), None);
-    local.memory.note(|findings| findings.backed_up = Some(Timestamp::now()));
+    local.memory.update(|findings| findings.backed_up = Some(Timestamp::now()));
     true
 }
 
 /// Finds this node's newest backup, for its status.
-async fn look(local: &NodeContext, bookmark: Bookmark) {
+async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark) {
     let Ok(record) = local.record() else { return };
     let paths = Paths::clone(&local.paths);
     let memory = local.memory.clone();
     let find = move || {
-        let (owner, directory) = (Owner::of(&record), directory::own(&paths));
+        let (owner, directory) = (BackupOwner::of(&record), directory::own_backup_dir(&paths));
         let elsewhere = (directory != paths.backup_path).then(|| directory.clone());
-        memory.note(|findings| findings.backups_elsewhere = elsewhere);
-        if let Ok(Some(_pin)) = enter(&bookmark, &paths, &directory, &owner) {
+        memory.update(|findings| findings.backups_elsewhere = elsewhere);
+        if let Ok(Some(_pin)) = pin_backup_dir(&bookmark, &paths, &directory, &owner) {
             claim(&paths, &directory, &owner);
         }
         let newest = owner.backups(&directory, Timestamp::now())?.into_iter().next();
@@ -173,7 +173,7 @@ async fn look(local: &NodeContext, bookmark: Bookmark) {
     };
     let Ok(Ok(newest)) = in_background("kat-backups", find).await else { return };
     let now = Timestamp::now();
-    local.memory.note(|findings| {
+    local.memory.update(|findings| {
         let made = newest.as_ref().map(|backup| backup.made).filter(|made| *made <= now);
         findings.backed_up = findings.backed_up.max(made);
         findings.backup = newest;
@@ -182,11 +182,11 @@ async fn look(local: &NodeContext, bookmark: Bookmark) {
 
 /// Checks that the backup directory is mounted, and is the directory that this node has used
 /// before. Returns its pin; `None` if the directory does not exist.
-fn enter(
-    bookmark: &Bookmark,
+fn pin_backup_dir(
+    bookmark: &DirectoryBookmark,
     paths: &Paths,
     directory: &Path,
-    owner: &Owner,
+    owner: &BackupOwner,
 ) -> Result<Option<Pin>, Report> {
     directory::check_mounted(directory, &paths.data_dir)?;
     let is_own = || directory != paths.backup_path || claims::of_node(directory, owner).is_some();
@@ -197,7 +197,7 @@ fn enter(
 }
 
 /// Claims the backup directory for this node, if it is the configured `backupPath`.
-fn claim(paths: &Paths, directory: &Path, owner: &Owner) {
+fn claim(paths: &Paths, directory: &Path, owner: &BackupOwner) {
     if directory == paths.backup_path
         && let Err(why) = directory::claim(paths, owner)
     {
@@ -254,7 +254,7 @@ fn first_pause(newest: Option<Timestamp>, now: Timestamp, interval: Duration) ->
 
 /// A backup file that was read back and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Checked {
+struct VerifiedBackup {
     path: PathBuf,
     bytes: u64,
     revision: i64,
@@ -264,8 +264,8 @@ struct Checked {
 
 /// The result of a backup attempt that did not fail.
 enum Outcome {
-    Saved(Checked),
-    Unchanged(Checked),
+    Saved(VerifiedBackup),
+    Unchanged(VerifiedBackup),
     /// A learner has no backups: its store may be far behind.
     NoVoter,
     /// The backup was postponed: it would keep deleted rows whose space the store needs.
@@ -275,7 +275,7 @@ enum Outcome {
 /// Everything that is needed to make a backup.
 struct Attempt {
     replica: Replica,
-    owner: Owner,
+    owner: BackupOwner,
     paths: Paths,
     directory: PathBuf,
     retention: Retention,
@@ -286,7 +286,7 @@ impl Attempt {
     fn new(local: &NodeContext, progress: Progress) -> Result<Attempt, Report> {
         Ok(Attempt {
             replica: local.replica.clone(),
-            owner: Owner::of(&local.record()?),
+            owner: BackupOwner::of(&local.record()?),
             paths: Paths::clone(&local.paths),
             directory: local.paths.backup_path.clone(),
             retention: Retention::of(&local.config.spec),
@@ -296,14 +296,14 @@ impl Attempt {
 
     /// Switches to a separate backup directory if `backupPath` belongs to the node of which this
     /// node is a copy.
-    fn in_own_directory(self, earlier: &mut Earlier) -> Attempt {
-        let directory = directory::own(&self.paths);
+    fn in_own_directory(self, earlier: &mut SchedulerState) -> Attempt {
+        let directory = directory::own_backup_dir(&self.paths);
         let gives_way = directory != self.directory;
         if gives_way && !earlier.has_given_way {
             let (taken, own) = (self.directory.display(), directory.display());
             tracing::warn!(
                 event = "backups_elsewhere",
-                hint = TAKE_OVER,
+                hint = CLAIM_BACKUP_PATH_HINT,
                 "{taken} has the backups of another data directory: this node saves to {own}"
             );
         }
@@ -311,12 +311,12 @@ impl Attempt {
         Attempt { directory, ..self }
     }
 
-    fn run(&self, earlier: &mut Earlier) -> Result<Outcome, Report> {
+    fn run(&self, earlier: &mut SchedulerState) -> Result<Outcome, Report> {
         if !self.replica.reader().voters().contains(&self.replica.identity().member) {
             return Ok(Outcome::NoVoter);
         }
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
-        let enter = || enter(&earlier.bookmark, &self.paths, &self.directory, &self.owner);
+        let enter = || pin_backup_dir(&earlier.bookmark, &self.paths, &self.directory, &self.owner);
         enter()?;
         // An existing directory keeps its mode: it may be shared.
         pinned::create_dir_all(&self.directory).map_err(failed)?;
@@ -329,7 +329,7 @@ impl Attempt {
             }
         }
         let backups = self.owner.backups(&self.directory, Timestamp::now()).map_err(failed)?;
-        let Earlier { checked, is_space_held, .. } = earlier;
+        let SchedulerState { checked, is_space_held, .. } = earlier;
         let newest = backups.first().and_then(|newest| self.find_unchanged(newest, checked));
         if let Some(newest) = newest {
             return Ok(Outcome::Unchanged(newest));
@@ -348,7 +348,11 @@ impl Attempt {
     }
 
     /// Returns the newest backup if the store has not changed since.
-    fn find_unchanged(&self, newest: &Backup, last: &mut Option<Checked>) -> Option<Checked> {
+    fn find_unchanged(
+        &self,
+        newest: &Backup,
+        last: &mut Option<VerifiedBackup>,
+    ) -> Option<VerifiedBackup> {
         let reader = self.replica.reader();
         if newest.revision != reader.revision() {
             return None;
@@ -361,14 +365,20 @@ impl Attempt {
     /// Verifies a backup, and returns its size and revisions; `None` if it is damaged. The backup
     /// in `last` is not read again. Others may predate this process, and may have been damaged
     /// since.
-    fn read_back(&self, backup: &Backup, last: &mut Option<Checked>) -> Option<Checked> {
+    fn read_back(
+        &self,
+        backup: &Backup,
+        last: &mut Option<VerifiedBackup>,
+    ) -> Option<VerifiedBackup> {
         if last.as_ref().is_none_or(|last| last.path != backup.path) {
             let file = fs::File::open(&backup.path).ok()?;
             let bytes = file.metadata().ok()?.len();
             let checked =
-                check(&backup.path, &file, Hash::Required, &self.progress, &mut |_| {}).ok()?;
+                check(&backup.path, &file, HashPolicy::Required, &self.progress, &mut |_| {})
+                    .ok()?;
             let (revision, auth_revision) = (checked.revision, checked.auth_revision);
-            *last = Some(Checked { path: backup.path.clone(), bytes, revision, auth_revision });
+            *last =
+                Some(VerifiedBackup { path: backup.path.clone(), bytes, revision, auth_revision });
         }
         last.clone()
     }
@@ -376,10 +386,10 @@ impl Attempt {
     /// How many bytes have to be freed for a backup that leaves the store enough space.
     fn missing_space(&self) -> u64 {
         // If the file system does not report its free space, try to write the file anyway.
-        let Ok((size, free)) = measure(&self.directory) else { return 0 };
+        let Ok((size, free)) = total_and_free_bytes(&self.directory) else { return 0 };
         let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
         let reserved = match self.is_beside_the_store() || is_on_root {
-            true => (size / RESERVED_PART).min(RESERVED_BYTES_MAX),
+            true => (size / RESERVED_SPACE_DIVISOR).min(RESERVED_BYTES_MAX),
             false => 0,
         };
         (self.bytes() + reserved).saturating_sub(free)
@@ -412,9 +422,10 @@ impl Attempt {
     }
 
     /// Writes the store into a new backup file, and verifies it; `None` if the backup is postponed.
-    fn save(&self, may_postpone: bool) -> Result<Option<Checked>, Report> {
+    fn save(&self, may_postpone: bool) -> Result<Option<VerifiedBackup>, Report> {
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
-        let (partial, time) = Partial::of_backup(&self.directory, &self.owner).map_err(failed)?;
+        let (partial, time) =
+            PartialFile::of_backup(&self.directory, &self.owner).map_err(failed)?;
         let file = partial.file();
         let unfit = Kind::SCRUB_DAMAGE.report("its store is damaged", "kat-agent status");
         if self.replica.doubt() == Some(Doubt::Outvoted) {
@@ -423,18 +434,19 @@ impl Attempt {
         let written =
             self.replica.read_whole(|it| write_backup(it, file, may_postpone, &self.progress));
         let written = written.map_err(|why| unfit.because(why))?;
-        if written.as_ref().is_err_and(Postponed::causes) {
+        if written.as_ref().is_err_and(SnapshotPostponed::causes) {
             return Ok(None);
         }
         written.and_then(|()| file.sync_all()).map_err(failed)?;
         drop_from_memory(file);
-        let checked = check(partial.path(), file, Hash::Required, &self.progress, &mut |_| {})?;
+        let checked =
+            check(partial.path(), file, HashPolicy::Required, &self.progress, &mut |_| {})?;
         drop_from_memory(file);
         let bytes = file.metadata().map_err(failed)?.len();
         let path = self.directory.join(self.owner.file(time, checked.revision));
         partial.publish(&path).map_err(failed)?;
         let (revision, auth_revision) = (checked.revision, checked.auth_revision);
-        Ok(Some(Checked { path, bytes, revision, auth_revision }))
+        Ok(Some(VerifiedBackup { path, bytes, revision, auth_revision }))
     }
 
     /// Deletes this node's backups that retention does not keep. The `new` backup stays, even if

@@ -18,12 +18,12 @@ use kat_proto::paths::{unless_missing, with_suffix};
 use kat_server::member::MEMBER;
 
 /// The name suffix of a directory that a restore is still writing.
-const RESTORING: &str = "-restoring";
+const RESTORING_SUFFIX: &str = "-restoring";
 /// The name suffix of a completely restored directory, while it replaces the old one in two
 /// renames.
-const REPLACING: &str = "-replacing";
+const REPLACING_SUFFIX: &str = "-replacing";
 /// The name suffix of the directory that a restore has replaced. A timestamp follows.
-const OLD: &str = "-old-";
+const OLD_SUFFIX: &str = "-old-";
 
 /// A directory that a restore writes beside the one that it will replace. Dropping it before
 /// `install` deletes it.
@@ -37,7 +37,10 @@ impl Replacement {
     /// restore has left there.
     pub(crate) fn of(data_dir: &Path) -> io::Result<Replacement> {
         remove_left(data_dir)?;
-        Ok(Replacement { data_dir: data_dir.to_owned(), path: with_suffix(data_dir, RESTORING) })
+        Ok(Replacement {
+            data_dir: data_dir.to_owned(),
+            path: with_suffix(data_dir, RESTORING_SUFFIX),
+        })
     }
 
     /// Moves the new directory into place, and returns where the old one is, if there was one.
@@ -49,7 +52,7 @@ impl Replacement {
             sync_parent(data_dir)?;
             return Ok(None);
         }
-        let mut old = with_suffix(data_dir, &format!("{OLD}{time}"));
+        let mut old = with_suffix(data_dir, &format!("{OLD_SUFFIX}{time}"));
         // Two restores may end in the same second.
         while old.try_exists()? {
             old = with_suffix(&old, "+");
@@ -87,7 +90,7 @@ impl Drop for Replacement {
 /// Removes what an interrupted restore has left; returns whether there was anything.
 fn remove_left(data_dir: &Path) -> io::Result<bool> {
     let mut was_there = false;
-    for left in [RESTORING, REPLACING].map(|ending| with_suffix(data_dir, ending)) {
+    for left in [RESTORING_SUFFIX, REPLACING_SUFFIX].map(|ending| with_suffix(data_dir, ending)) {
         if left.try_exists()? {
             fs::remove_dir_all(&left)?;
             was_there = true;
@@ -104,16 +107,16 @@ pub(crate) fn remove_unfinished(data_dir: &Path) {
 
 /// Returns glob patterns for the old directories that restores have replaced.
 pub(crate) fn old_directories(data_dir: &Path) -> [PathBuf; 2] {
-    candidates(data_dir).map(|directory| with_suffix(&directory, &format!("{OLD}*")))
+    candidates(data_dir).map(|directory| with_suffix(&directory, &format!("{OLD_SUFFIX}*")))
 }
 
 /// Returns whether `name`, an entry of a data directory, is the directory of an unfinished restore.
 pub(crate) fn is_unfinished(name: &str) -> bool {
-    name.strip_prefix(MEMBER) == Some(RESTORING)
+    name.strip_prefix(MEMBER) == Some(RESTORING_SUFFIX)
 }
 
 fn remove_beside(data_dir: &Path) {
-    let path = with_suffix(data_dir, RESTORING).display().to_string();
+    let path = with_suffix(data_dir, RESTORING_SUFFIX).display().to_string();
     match remove_left(data_dir) {
         Ok(false) => {}
         Ok(true) => {
@@ -129,7 +132,7 @@ fn remove_beside(data_dir: &Path) {
 }
 
 fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> {
-    let complete = with_suffix(data_dir, REPLACING);
+    let complete = with_suffix(data_dir, REPLACING_SUFFIX);
     fs::rename(new, &complete)?;
     let replaced = fs::rename(data_dir, old).and_then(|()| {
         fs::rename(&complete, data_dir).or_else(|why| fs::rename(old, data_dir).and(Err(why)))
@@ -141,7 +144,7 @@ fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> 
 /// confirmed it. Returns whether there was such a restore.
 pub(crate) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
     for directory in candidates(data_dir) {
-        let complete = with_suffix(&directory, REPLACING);
+        let complete = with_suffix(&directory, REPLACING_SUFFIX);
         if !directory.try_exists()? && complete.try_exists()? {
             fs::rename(&complete, &directory)?;
             sync_parent(&directory)?;
@@ -188,7 +191,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("etcd");
         make(&with_suffix(&data_dir, "-old-1"), "old");
-        make(&with_suffix(&data_dir, REPLACING), "new");
+        make(&with_suffix(&data_dir, REPLACING_SUFFIX), "new");
         assert!(complete_interrupted(&data_dir).unwrap());
         assert_eq!(content(&data_dir).as_deref(), Some("new"));
         assert!(!complete_interrupted(&data_dir).unwrap());
@@ -200,12 +203,12 @@ mod tests {
         let data_dir = folder.path().join("etcd");
         // The operator has moved the data directory away, and a restore was killed.
         make(&with_suffix(&data_dir, "-old-1"), "months old");
-        make(&with_suffix(&data_dir, RESTORING), "incomplete");
+        make(&with_suffix(&data_dir, RESTORING_SUFFIX), "incomplete");
         assert!(!complete_interrupted(&data_dir).unwrap());
         assert!(!data_dir.exists());
         // A crash before the first step leaves a directory that is of no use any more.
         make(&data_dir, "present");
-        make(&with_suffix(&data_dir, REPLACING), "new");
+        make(&with_suffix(&data_dir, REPLACING_SUFFIX), "new");
         assert!(!complete_interrupted(&data_dir).unwrap());
         remove_unfinished(&data_dir);
         assert_eq!(content(&data_dir).as_deref(), Some("present"));

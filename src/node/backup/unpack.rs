@@ -14,10 +14,10 @@ use flate2::bufread::GzDecoder;
 use flate2::read::DeflateDecoder;
 use rawzip::{CompressionMethod, MAX_CENTRAL_DIRECTORY_RECORD_SIZE, ZipArchive};
 
-use super::form::{Foreign, Form, HEAD_BYTES};
+use super::form::{FileFormat, HEAD_BYTES, UnsupportedFormat};
 use super::progress::Progress;
 use super::tar_entry::{cut_off, next_entry};
-use crate::space::measure;
+use crate::space::total_and_free_bytes;
 use kat_proto::units;
 
 /// The maximum nesting depth of archives around a snapshot; a `.tar.gz` in a `.zip` has three
@@ -36,7 +36,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A snapshot that was unpacked.
 #[derive(Debug)]
-pub(super) struct Unpacked {
+pub(super) struct UnpackedSnapshot {
     pub(super) file: File,
     /// The snapshot's name in the innermost archive that has file names.
     pub(super) name: Option<String>,
@@ -47,7 +47,7 @@ pub(super) struct Unpacked {
 pub(super) enum UnpackError {
     /// The content is neither a snapshot nor a known format.
     NoSnapshot,
-    Foreign(Foreign),
+    Foreign(UnsupportedFormat),
     /// The names of two snapshots in one archive.
     Ambiguous([String; 2]),
     /// An archive that is encrypted, or exceeds a limit.
@@ -73,7 +73,7 @@ impl From<rawzip::Error> for UnpackError {
     }
 }
 
-type Outcome = Result<Unpacked, UnpackError>;
+type Outcome = Result<UnpackedSnapshot, UnpackError>;
 
 /// Unpacks the snapshot from one input, and enforces the limits across its nested archives.
 pub(super) struct Unpacker<'a> {
@@ -94,17 +94,17 @@ impl<'a> Unpacker<'a> {
         let mut head = Vec::new();
         input.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
         let mut input = head.as_slice().chain(input);
-        match Form::of(&head) {
-            Form::Database(bytes) => {
+        match FileFormat::of(&head) {
+            FileFormat::Database(bytes) => {
                 let limit = bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
-                Ok(Unpacked { file: self.copy(&mut input, bytes, limit)?, name: None })
+                Ok(UnpackedSnapshot { file: self.copy(&mut input, bytes, limit)?, name: None })
             }
-            Form::Foreign(foreign) => Err(UnpackError::Foreign(foreign)),
-            Form::Unknown => Err(UnpackError::NoSnapshot),
+            FileFormat::Foreign(foreign) => Err(UnpackError::Foreign(foreign)),
+            FileFormat::Unknown => Err(UnpackError::NoSnapshot),
             _ if depth >= DEPTH_MAX => Err(too_many(&format!("{DEPTH_MAX} layers"))),
-            Form::Gzip => self.gzip(&mut input, depth + 1),
-            Form::Tar => self.tar(&mut input, depth + 1),
-            Form::Zip => {
+            FileFormat::Gzip => self.gzip(&mut input, depth + 1),
+            FileFormat::Tar => self.tar(&mut input, depth + 1),
+            FileFormat::Zip => {
                 // The directory of a zip archive is at its end.
                 let file = self.copy(&mut input, 0, u64::MAX)?;
                 self.zip(file, depth + 1)
@@ -119,11 +119,11 @@ impl<'a> Unpacker<'a> {
         let found = self.stream(&mut members, depth)?;
         // The checksum is at the end.
         self.skip(&mut members)?;
-        Ok(Unpacked { name: found.name.or(name), ..found })
+        Ok(UnpackedSnapshot { name: found.name.or(name), ..found })
     }
 
     fn tar(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
-        let mut choice = Choice::default();
+        let mut choice = SnapshotSelector::default();
         while let Some(entry) = next_entry(input)? {
             self.count_entry()?;
             let (name, mut stored) = (text(&entry.name), input.take(entry.stored_bytes));
@@ -141,7 +141,7 @@ impl<'a> Unpacker<'a> {
     pub(super) fn zip(&mut self, file: File, depth: usize) -> Outcome {
         let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
         let archive = ZipArchive::from_file(file, &mut buffer)?;
-        let (mut records, mut choice) = (archive.entries(&mut buffer), Choice::default());
+        let (mut records, mut choice) = (archive.entries(&mut buffer), SnapshotSelector::default());
         while let Some(record) = records.next_entry()? {
             self.count_entry()?;
             let entry = archive.get_entry(record.wayfinder())?;
@@ -190,7 +190,7 @@ impl<'a> Unpacker<'a> {
     fn copy(&self, input: &mut dyn Read, expected: u64, limit: u64) -> Result<File, UnpackError> {
         let has_space = |directory: &PathBuf, bytes: u64| {
             let needed = bytes.saturating_add(FREE_BYTES_MIN);
-            measure(directory).is_ok_and(|(_, free)| free >= needed)
+            total_and_free_bytes(directory).is_ok_and(|(_, free)| free >= needed)
         };
         let full = || UnpackError::Write(io::ErrorKind::StorageFull.into());
         let roomy = self.directories.iter().filter(|directory| has_space(directory, expected));
@@ -226,14 +226,14 @@ fn text(name: &[u8]) -> String {
 
 /// Selects the single snapshot among the entries of an archive.
 #[derive(Default)]
-struct Choice {
-    found: Option<(String, Unpacked)>,
+struct SnapshotSelector {
+    found: Option<(String, UnpackedSnapshot)>,
     /// The format of the first entry that kat cannot unpack. That entry may be the snapshot if no
     /// other entry is.
-    foreign: Option<Foreign>,
+    foreign: Option<UnsupportedFormat>,
 }
 
-impl Choice {
+impl SnapshotSelector {
     fn add(&mut self, name: String, entry: Outcome) -> Result<(), UnpackError> {
         match entry {
             Ok(entry) => match self.found.take() {
@@ -251,8 +251,10 @@ impl Choice {
 
     fn finish(self) -> Outcome {
         match (self.found, self.foreign) {
-            (Some((name, found)), _) => Ok(Unpacked { name: found.name.or(Some(name)), ..found }),
-            (None, Some(Foreign { description, .. })) => {
+            (Some((name, found)), _) => {
+                Ok(UnpackedSnapshot { name: found.name.or(Some(name)), ..found })
+            }
+            (None, Some(UnsupportedFormat { description, .. })) => {
                 Err(UnpackError::Unsupported(format!("a file in the archive is {description}")))
             }
             (None, None) => Err(UnpackError::NoSnapshot),

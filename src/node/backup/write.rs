@@ -22,17 +22,17 @@ const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
 /// A writer that hashes a snapshot's database, reports progress, and appends the SHA-256 at the
 /// end.
-pub(crate) struct Hashing<W> {
+pub(crate) struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
     progress: Progress,
 }
 
-impl<W: Write> Hashing<W> {
+impl<W: Write> HashingWriter<W> {
     /// Creates the writer, and begins the progress step for a database of size `bytes`.
-    pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> Hashing<W> {
+    pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> HashingWriter<W> {
         progress.begin("Saving", bytes);
-        Hashing { inner, hash: Sha256::new(), progress: progress.clone() }
+        HashingWriter { inner, hash: Sha256::new(), progress: progress.clone() }
     }
 
     /// Appends the hash, and flushes the writer.
@@ -42,7 +42,7 @@ impl<W: Write> Hashing<W> {
     }
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let length = self.inner.write(bytes)?;
         self.hash.update(&bytes[..length]);
@@ -58,7 +58,7 @@ impl<W: Write> Write for Hashing<W> {
 /// Writes a snapshot of the store's current state to `out`. Writes to the store continue.
 pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress) -> io::Result<()> {
     let begin =
-        |bytes| BufWriter::with_capacity(BUFFER_BYTES, Hashing::begin(out, bytes, progress));
+        |bytes| BufWriter::with_capacity(BUFFER_BYTES, HashingWriter::begin(out, bytes, progress));
     let written = reader.snapshot(begin)?;
     written.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
@@ -71,7 +71,8 @@ pub(super) fn write_backup(
     may_postpone: bool,
     progress: &Progress,
 ) -> io::Result<()> {
-    let hashing = Hashing::begin(paced(file), reader.sizes().in_use.unsigned_abs(), progress);
+    let hashing =
+        HashingWriter::begin(paced_writer(file), reader.sizes().in_use.unsigned_abs(), progress);
     let (mut out, mut written) = (BufWriter::with_capacity(BUFFER_BYTES, hashing), Ok(()));
     reader.scheduled_snapshot(may_postpone, &mut |_, snapshot| written = snapshot(&mut out));
     written?;
@@ -79,9 +80,9 @@ pub(super) fn write_backup(
 }
 
 /// A writer that calls a function with the bytes of each write, after they are written.
-pub(super) struct Observed<W, F>(pub(super) W, pub(super) F);
+pub(super) struct ObservedWriter<W, F>(pub(super) W, pub(super) F);
 
-impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for Observed<W, F> {
+impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for ObservedWriter<W, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let length = self.0.write(bytes)?;
         (self.1)(&bytes[..length])?;
@@ -95,7 +96,7 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for Observed<W, F> {
 
 /// Returns a writer that syncs `file` in small steps, with pauses. Otherwise an fsync of the raft
 /// log could have to wait for the whole file.
-fn paced(file: &File) -> impl Write {
+fn paced_writer(file: &File) -> impl Write {
     in_steps(file, |_| {
         let begin = Instant::now();
         file.sync_data()?;
@@ -107,7 +108,7 @@ fn paced(file: &File) -> impl Write {
 
 /// Returns a writer that starts the kernel's writeback of `file` early, so that the final fsync has
 /// little to wait for.
-pub(crate) fn eager(file: &File) -> impl Write {
+pub(crate) fn writeback_writer(file: &File) -> impl Write {
     in_steps(file, move |Range { start, end }| {
         // This advice makes Linux start writing. A file system may reject it.
         fadvise(file, start, NonZero::new(end - start), Advice::DontNeed).ok();
@@ -118,7 +119,7 @@ pub(crate) fn eager(file: &File) -> impl Write {
 /// Returns a writer that passes each written range of [`UNSYNCED_BYTES_MAX`] or more to `on_step`.
 fn in_steps(file: &File, on_step: impl Fn(Range<u64>) -> io::Result<()>) -> impl Write {
     let mut step = 0..0;
-    Observed(file, move |bytes: &[u8]| {
+    ObservedWriter(file, move |bytes: &[u8]| {
         step.end += bytes.len() as u64;
         if step.end - step.start >= UNSYNCED_BYTES_MAX {
             on_step(step.clone())?;

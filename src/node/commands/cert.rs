@@ -10,8 +10,8 @@ use serde::Serialize;
 
 use crate::data_dir::place;
 use crate::data_dir::refusals::removed;
-use crate::data_dir::state_file::{Contents, State};
-use crate::pki::{Ledger, NewClient, Pki, Subject, read_ledger};
+use crate::data_dir::state_file::{DataDirContents, State};
+use crate::pki::{CertificateLedger, NewClientCertificate, Pki, Subject, read_ledger};
 use kat_core::engine::synced;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::Inputs;
@@ -48,7 +48,7 @@ pub fn write_certificate(
 }
 
 /// A newly issued client certificate: its files, serial number and expiry time.
-pub struct Issued {
+pub struct IssuedCertificate {
     pub files: ClientFiles,
     pub serial: String,
     pub expires: Option<Timestamp>,
@@ -60,7 +60,7 @@ pub fn issue_certificate(
     name: &str,
     directory: &Path,
     ttl: Option<Duration>,
-) -> Result<Issued, Failure> {
+) -> Result<IssuedCertificate, Failure> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.is_empty() || name.starts_with(['.', '-']) || !name.chars().all(is_plain) {
         let what = format!("\"{name}\" cannot be the name of a file");
@@ -71,14 +71,14 @@ pub fn issue_certificate(
         return Err(Report::usage(what, "choose another name").into());
     }
     let place = place::of(inputs)?;
-    if let Contents::Node(record) = &place.contents
+    if let DataDirContents::Node(record) = &place.contents
         && record.state == State::Removed
     {
         return Err(removed(record, &place.paths.data_dir).into());
     }
     let days = place.config.spec.cert_lifetime_days;
     let subject = Subject { name: name.to_owned(), hosts: Vec::new(), days };
-    let new = NewClient::sign(&place.paths.pki_dir, &subject, ttl)?;
+    let new = NewClientCertificate::sign(&place.paths.pki_dir, &subject, ttl)?;
     let whole_days = |ttl: Duration| u32::try_from(ttl.as_secs() / (24 * 3600)).unwrap_or(u32::MAX);
     let days = ttl.map_or(days, whole_days);
     let urls = place.config.advertised_client_urls();
@@ -97,7 +97,7 @@ pub fn issue_certificate(
     // If `pki/` is read-only, the node records the certificate at the client's first connection.
     new.put_on_record(&place.paths.pki_dir).ok();
     let expires = Timestamp::from_second(new.record.expires).ok();
-    Ok(Issued { files, serial: new.serial, expires })
+    Ok(IssuedCertificate { files, serial: new.serial, expires })
 }
 
 /// Refuses to replace a key or a certificate. An existing `ca.crt` of this cluster is accepted,
@@ -151,10 +151,10 @@ pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<Str
     }
     let is_trusted = |key: &str| trusted.iter().any(|ca| ca.key == key);
     rows.extend(clients(&ledger, is_trusted));
-    Ok((rows, ledger.exposed_to()))
+    Ok((rows, ledger.removed_nodes_with_ca_key()))
 }
 
-fn clients(ledger: &Ledger, is_trusted: impl Fn(&str) -> bool) -> Vec<CertificateRow> {
+fn clients(ledger: &CertificateLedger, is_trusted: impl Fn(&str) -> bool) -> Vec<CertificateRow> {
     let mut rows = Vec::new();
     for (serial, client) in &ledger.clients {
         let state = match ledger.revokes_client(&client.name, client.issued) {

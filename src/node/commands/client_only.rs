@@ -11,23 +11,23 @@ use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 
 use crate::election::{Election, Role};
-use crate::keys::{self, Cluster, log_unusable_config};
-use crate::runtime::lifecycle::{OnReady, Ready};
+use crate::keys::{self, ClusterKeys, log_unusable_config};
+use crate::runtime::lifecycle::{OnReady, ReadyInfo};
 use crate::runtime::reload;
 use crate::status;
 use kat_proto::endpoint::Endpoint;
-use kat_server::config::{Config, Inputs, Purpose, Stored, load};
+use kat_server::config::{Config, Inputs, Purpose, StoredConfig, load};
 use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::migration::TlsFiles;
-use kat_server::process::{SecondSignal, Stop, notify};
+use kat_server::process::{SecondSignal, StopSignal, notify};
 use kat_state::{Credentials, Error, EtcdStore, Options};
 
 /// The pause before a request to an unavailable store is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The maximum number of distinct errors that are logged while the store is unavailable.
-const CAUSES_MAX: usize = 16;
+const LOGGED_ERRORS_MAX: usize = 16;
 
 /// The port of an `http` URL that names none.
 const HTTP_PORT: u16 = 80;
@@ -93,7 +93,7 @@ pub async fn with_external_store(
 }
 
 /// Reads the cluster's UID, name and configuration, retrying while the store is unavailable.
-async fn read(state: &EtcdStore) -> Result<Cluster, Report> {
+async fn read(state: &EtcdStore) -> Result<ClusterKeys, Report> {
     let found = retry(|| keys::read(state)).await;
     found.map_err(|error| store("read the cluster's keys", &error))?.ok_or_else(|| {
         let what = format!("that store has no {}", keys::CLUSTER_UID);
@@ -103,9 +103,10 @@ async fn read(state: &EtcdStore) -> Result<Cluster, Report> {
 }
 
 /// Writes the cluster's UID, name and configuration, unless the store has them already.
-async fn create(state: &EtcdStore, config: &Config) -> Result<Cluster, Report> {
-    let stored = Stored { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
-    let new = Cluster { uid: uuid::Uuid::new_v4().to_string(), stored };
+async fn create(state: &EtcdStore, config: &Config) -> Result<ClusterKeys, Report> {
+    let stored =
+        StoredConfig { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
+    let new = ClusterKeys { uid: uuid::Uuid::new_v4().to_string(), stored };
     let created = retry(|| keys::create(state, &new)).await;
     let cluster = created.map_err(|error| store("store the cluster's keys", &error))?;
     if cluster.stored.name != config.name {
@@ -120,7 +121,7 @@ fn connect(
     config: &Config,
     remote: RemoteStore,
     files: &TlsFiles,
-) -> Result<(Arc<EtcdStore>, Stop), Failure> {
+) -> Result<(Arc<EtcdStore>, StopSignal), Failure> {
     log::start(config.spec.log_format, &config.spec.log_level);
     let has_files = files.authority.is_some() || files.certificate.is_some();
     let mut urls = Vec::new();
@@ -135,7 +136,8 @@ fn connect(
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
     let tls = uses_tls.then(|| check_tls(files)).transpose()?;
-    if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| oddity(password)) {
+    if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| password_warning(password))
+    {
         tracing::warn!("the password in --password-file {oddity}; it is used as it is");
     }
     let credentials = remote.user.map(|(user, password)| Credentials { user, password });
@@ -148,11 +150,11 @@ fn connect(
         Some(tls) => EtcdStore::connect_tls(&urls, options, &tls)
             .map_err(|why| unusable("--cacert, --cert or --key").because(why))?,
     };
-    Ok((Arc::new(state), Stop::listen(SecondSignal::Exits)?))
+    Ok((Arc::new(state), StopSignal::listen(SecondSignal::Exits)?))
 }
 
 /// Describes what is probably a mistake in a password that was read from a file.
-fn oddity(password: &str) -> Option<&'static str> {
+fn password_warning(password: &str) -> Option<&'static str> {
     match password {
         "" => Some("is empty"),
         _ if password.contains('\n') => Some("has several lines"),
@@ -217,7 +219,7 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(request: impl Fn() -> F)
         };
         // The connection logs the first cause. A later one may be what the operator must fix,
         // such as a wrong CA after the store has started.
-        if logged.len() < CAUSES_MAX && !logged.contains(&error) {
+        if logged.len() < LOGGED_ERRORS_MAX && !logged.contains(&error) {
             let hint = hint(&error);
             if !logged.is_empty() || hint.is_some() {
                 tracing::warn!(event = "store_waiting", error, hint, "waiting for the store");
@@ -245,8 +247,8 @@ async fn take_part(
     inputs: Inputs,
     purpose: Purpose,
     state: Arc<EtcdStore>,
-    stop: &Stop,
-    cluster: Cluster,
+    stop: &StopSignal,
+    cluster: ClusterKeys,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     let (inputs, config) = configure(&Inputs { purpose, ..inputs }, &cluster.stored)?;
@@ -265,7 +267,7 @@ async fn take_part(
         known.map(drop).ok()
     };
     if stop.token.run_until_cancelled(has_role).await.is_some() {
-        on_ready(&Ready {
+        on_ready(&ReadyInfo {
             cluster: cluster.stored.name.clone(),
             uid: cluster.uid.clone(),
             node: config.node_name.clone(),
@@ -281,13 +283,13 @@ async fn take_part(
 
 /// Loads the configuration in the store. If it is invalid, the file, the environment and the
 /// defaults apply: an invalid value in the store keeps no node from starting.
-fn configure(inputs: &Inputs, stored: &Stored) -> Result<(Inputs, Config), Failure> {
-    let with = |stored: Stored| Inputs { stored: Some(stored), ..inputs.clone() };
+fn configure(inputs: &Inputs, stored: &StoredConfig) -> Result<(Inputs, Config), Failure> {
+    let with = |stored: StoredConfig| Inputs { stored: Some(stored), ..inputs.clone() };
     let inputs = with(stored.clone());
     match load(&inputs) {
         Ok(config) => Ok((inputs, config)),
         Err(why) => {
-            let inputs = with(Stored { cluster_json: "{}".to_owned(), ..stored.clone() });
+            let inputs = with(StoredConfig { cluster_json: "{}".to_owned(), ..stored.clone() });
             let config = load(&inputs)?;
             log_unusable_config(&Failure::from(why).summary());
             Ok((inputs, config))

@@ -23,7 +23,7 @@ use uuid::Uuid;
 use super::restart::restart;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::refusals::{etcd_store, foreign_files, joining, removed};
-use crate::data_dir::state_file::{Contents, Record, State, Step, inspect};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, Step, inspect};
 use crate::keys;
 use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, start_log};
@@ -32,17 +32,17 @@ use kat_server::config::{Config, Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::archive::old_archive;
 use kat_server::member::{Lock, Origin, create, make_private, member_exists};
-use kat_server::process::{SecondSignal, Stop};
+use kat_server::process::{SecondSignal, StopSignal};
 
 /// The action that `init` takes, depending on the contents of the data directory.
 #[derive(Debug)]
-enum Task {
+enum InitAction {
     /// Create a cluster.
     Create,
     /// Complete an interrupted `init`.
-    Complete(Box<Record>),
+    Complete(Box<NodeRecord>),
     /// Start the existing node, which already belongs to a cluster with the configured name.
-    Start(Box<Record>),
+    Start(Box<NodeRecord>),
 }
 
 /// Creates a cluster unless the data directory has it already, and runs the node until it is
@@ -54,9 +54,13 @@ pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
     let record = match task(&config, &paths.data_dir)? {
-        Task::Create => new_record(&config),
-        Task::Complete(begun) => Record { uid: begun.uid, step: begun.step, ..new_record(&config) },
-        Task::Start(node) => return restart(inputs, Purpose::Init, &paths, *node, on_ready).await,
+        InitAction::Create => new_record(&config),
+        InitAction::Complete(begun) => {
+            NodeRecord { uid: begun.uid, step: begun.step, ..new_record(&config) }
+        }
+        InitAction::Start(node) => {
+            return restart(inputs, Purpose::Init, &paths, *node, on_ready).await;
+        }
     };
     create_and_run(inputs, config, paths, record, on_ready).await
 }
@@ -82,16 +86,16 @@ pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
 }
 
 /// Decides what to do with a data directory.
-fn task(config: &Config, data_dir: &Path) -> Result<Task, Report> {
+fn task(config: &Config, data_dir: &Path) -> Result<InitAction, Report> {
     Lock::check_free(data_dir)?;
     let record = match inspect(data_dir)? {
-        Contents::Empty => return Ok(Task::Create),
-        Contents::Node(record) => record,
-        Contents::EtcdStore => return Err(etcd_store(data_dir)),
-        Contents::ForeignFiles(names) => return Err(foreign_files(data_dir, &names)),
+        DataDirContents::Empty => return Ok(InitAction::Create),
+        DataDirContents::Node(record) => record,
+        DataDirContents::EtcdStore => return Err(etcd_store(data_dir)),
+        DataDirContents::ForeignFiles(names) => return Err(foreign_files(data_dir, &names)),
     };
     match record.state {
-        State::InitRequested => return Ok(Task::Create),
+        State::InitRequested => return Ok(InitAction::Create),
         State::JoinRequested | State::JoinInProgress => return Err(joining(data_dir)),
         State::Removed => return Err(removed(&record, data_dir)),
         State::InitInProgress | State::Initialised | State::Joined => {}
@@ -105,14 +109,14 @@ fn task(config: &Config, data_dir: &Path) -> Result<Task, Report> {
         return Err(Kind::OTHER_CLUSTER.report(what, fix));
     }
     Ok(match record.state {
-        State::InitInProgress => Task::Complete(record),
-        _ => Task::Start(record),
+        State::InitInProgress => InitAction::Complete(record),
+        _ => InitAction::Start(record),
     })
 }
 
 /// Returns the `kat-state.json` content for a node that begins to create a cluster.
-pub(crate) fn new_record(config: &Config) -> Record {
-    Record {
+pub(crate) fn new_record(config: &Config) -> NodeRecord {
+    NodeRecord {
         state: State::InitInProgress,
         step: Step::Lock,
         cluster_name: config.name.clone(),
@@ -136,11 +140,11 @@ async fn create_and_run(
     inputs: Inputs,
     config: Config,
     paths: Paths,
-    mut record: Record,
+    mut record: NodeRecord,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     start_log(&config, &paths);
-    let stop = Stop::listen(SecondSignal::Exits)?;
+    let stop = StopSignal::listen(SecondSignal::Exits)?;
     if record.step < Step::Store
         && let Some(old) =
             old_archive(config.spec.member_settings().archive.as_ref(), &paths.data_dir).await?
@@ -168,7 +172,7 @@ async fn create_and_run(
     Ok(Box::pin(node.run(&stop, on_ready)).await?)
 }
 
-fn describe(config: &Config, paths: &Paths, task: &Task) -> String {
+fn describe(config: &Config, paths: &Paths, task: &InitAction) -> String {
     let mut text = String::new();
     let mut line = |name: &str, what: String| {
         writeln!(text, "{name:<14}{what}").expect("memory takes any text");
@@ -176,9 +180,9 @@ fn describe(config: &Config, paths: &Paths, task: &Task) -> String {
     let urls =
         |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
     let steps = match task {
-        Task::Create => "data directory, store, keys, election, ready".to_owned(),
-        Task::Complete(record) => format!("those after \"{:?}\"", record.step).to_lowercase(),
-        Task::Start(record) => {
+        InitAction::Create => "data directory, store, keys, election, ready".to_owned(),
+        InitAction::Complete(record) => format!("those after \"{:?}\"", record.step).to_lowercase(),
+        InitAction::Start(record) => {
             format!("none: {} is a member already", record.member_id)
         }
     };

@@ -4,11 +4,11 @@
 //! recorded in `kat-state.json`, so that the same command resumes after an interruption.
 //!
 //! 1. `locate` finds the data directory, and the node that it has had.
-//! 2. `Attempt::prepare` verifies the cluster, asks for its offer, and binds the ports. The
+//! 2. `JoinAttempt::prepare` verifies the cluster, asks for its offer, and binds the ports. The
 //!    configuration is loaded again here, because the offer has the cluster's part of it.
 //! 3. `admit` becomes a learner, and writes the certificate and an empty member.
 //! 4. `Node::run` starts it; `join/catch_up.rs` waits for the snapshot and asks for promotion.
-//! 5. After a failure, `Joining::undo` leaves the cluster, and `clean_up` removes the files.
+//! 5. After a failure, `PendingJoin::undo` leaves the cluster, and `clean_up` removes the files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,33 +21,38 @@ use super::init::new_record;
 use crate::certificates::subject;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::refusals::{etcd_store, foreign_files, unfinished};
-use crate::data_dir::remember::recall;
-use crate::data_dir::state_file::{Contents, Earlier, Record, State, Step, inspect};
-use crate::join::catch_up::{End, JoinProgress, Joining, OnJoinProgress, interrupted};
-use crate::join::client::{JoinClient, greet};
+use crate::data_dir::remember::with_node_record;
+use crate::data_dir::state_file::{
+    DataDirContents, NodeRecord, PreviousNode, State, Step, inspect,
+};
+use crate::join::catch_up::{JoinOutcome, JoinProgress, OnJoinProgress, PendingJoin, interrupted};
+use crate::join::client::{JoinClient, fetch_ca};
 use crate::join::token::Token;
-use crate::join::wire::{Admission, Application, Credentials, Greeting, Offer, Question};
-use crate::pki::{NewNode, hash_of, remove};
+use crate::join::wire::{
+    AddLearnerRequest, AddLearnerResponse, CaResponse, Credentials, JoinCheckRequest,
+    JoinCheckResponse,
+};
+use crate::pki::{JoiningNodeKey, hash_of, remove};
 use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, start_log};
 use kat_core::engine::pinned;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::paths::unless_missing;
-use kat_server::config::{Address, Config, Inputs, Purpose, Stored, load};
+use kat_server::config::{Address, Config, Inputs, Purpose, StoredConfig, load};
 use kat_server::errors::{Failure, Kind, Report, disk, quoted};
 use kat_server::member::{
     LOCK, Lock, MEMBER, NEW_MEMBER, NODE_RECORD, Origin, RECORD_COPY, RESERVE, SOCKET, create,
     make_private, member_exists,
 };
-use kat_server::process::{SecondSignal, Stop, start_command};
+use kat_server::process::{SecondSignal, StopSignal, start_command};
 
 /// The default join port, for a URL without a port.
 const API_PORT: u16 = 9115;
 
 /// How far the clock of this machine may be from that of the cluster, in seconds. Certificates
 /// need synchronized clocks.
-const CLOCK_DRIFT_MAX: u64 = 60;
+const CLOCK_SKEW_SECONDS_MAX: u64 = 60;
 
 /// The arguments of `kat-agent join`.
 #[derive(Clone)]
@@ -63,19 +68,19 @@ pub struct JoinRequest {
 }
 
 /// A join whose checks have passed.
-pub(crate) struct Attempt {
+pub(crate) struct JoinAttempt {
     inputs: Inputs,
     config: Config,
     paths: Paths,
     ports: Ports,
     /// The data directory's `kat-state.json` from before this attempt, if there is one.
-    previous: Option<Record>,
+    previous: Option<NodeRecord>,
     client: JoinClient,
     /// The certificate of the cluster's CA, as PEM.
     authority: String,
-    node: NewNode,
-    question: Question,
-    offer: Offer,
+    node: JoiningNodeKey,
+    question: JoinCheckRequest,
+    offer: JoinCheckResponse,
 }
 
 /// Joins a cluster, and runs the node until it is asked to stop.
@@ -89,8 +94,8 @@ pub async fn join(
     news: OnJoinProgress,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
-    let stop = Stop::listen(SecondSignal::Exits)?;
-    let preparing = Attempt::prepare(inputs, &request, &news);
+    let stop = StopSignal::listen(SecondSignal::Exits)?;
+    let preparing = JoinAttempt::prepare(inputs, &request, &news);
     let Some(attempt) = stop.token.run_until_cancelled(preparing).await else {
         return Err(interrupted(&stop).into());
     };
@@ -102,36 +107,37 @@ pub async fn join(
     attempt.carry_out(&stop, news, on_ready).await
 }
 
-impl Attempt {
+impl JoinAttempt {
     /// Makes all checks, and changes nothing.
     pub(crate) async fn prepare(
         inputs: Inputs,
         request: &JoinRequest,
         news: &OnJoinProgress,
-    ) -> Result<Attempt, Failure> {
+    ) -> Result<JoinAttempt, Failure> {
         let token = Token::parse(&request.token)?;
         let url = api_url(&request.url)?;
         let (mut inputs, look, paths, previous) = locate(inputs)?;
         inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
         let begin = Instant::now();
-        let greeting = greet(&url).await?;
+        let greeting = fetch_ca(&url).await?;
         check_authority(&greeting, &token, &url)?;
         check_clock(&greeting, Timestamp::now().as_second())?;
         news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
-        let mut node = NewNode::begin(&paths.pki_dir, &greeting.authority)?;
+        let mut node = JoiningNodeKey::begin(&paths.pki_dir, &greeting.authority)?;
         let credentials = Credentials { token: token.id, secret: token.secret, key: node.id() };
         let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
-        let mut question = Question { credentials, node: node_name, allow_degraded };
-        let offer: Offer = client.post("/join/check", &question).await?;
+        let mut question = JoinCheckRequest { credentials, node: node_name, allow_degraded };
+        let offer: JoinCheckResponse = client.post("/join/check", &question).await?;
         if let Some(record) = &previous {
             check_previous(record, &offer, &paths.data_dir)?;
             if record.state != State::JoinInProgress {
                 change_key(&client, &mut node, &mut question).await;
             }
         }
-        let stored = Stored { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
+        let stored =
+            StoredConfig { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
         let inputs = Inputs { stored: Some(stored), ..inputs };
         let config = load(&inputs)?;
         let paths = paths.of_node(&config.spec);
@@ -139,7 +145,7 @@ impl Attempt {
         let text = format!("Cluster \"{}\" accepts {}", offer.cluster, question.node);
         news(JoinProgress::Done(text, begin.elapsed()));
         let authority = greeting.authority;
-        Ok(Attempt {
+        Ok(JoinAttempt {
             inputs,
             config,
             paths,
@@ -175,7 +181,7 @@ impl Attempt {
     /// Adds the node to the cluster, and runs it.
     pub(crate) async fn carry_out(
         self,
-        stop: &Stop,
+        stop: &StopSignal,
         news: OnJoinProgress,
         on_ready: OnReady,
     ) -> Result<(), Failure> {
@@ -185,12 +191,12 @@ impl Attempt {
         let data_dir = self.paths.data_dir.clone();
         make_private(&data_dir)?;
         let lock = Lock::take(&data_dir)?;
-        let mut record = Record { earlier: self.set_aside(&news)?, ..self.record() };
+        let mut record = NodeRecord { earlier: self.set_aside(&news)?, ..self.record() };
         let earlier = record.earlier.clone();
         record.write(&data_dir)?;
         self.node.write_key(&self.paths.pki_dir, &self.authority)?;
-        let Attempt { inputs, config, paths, ports, client, node, question, offer, .. } = self;
-        let joining = Joining {
+        let JoinAttempt { inputs, config, paths, ports, client, node, question, offer, .. } = self;
+        let joining = PendingJoin {
             client,
             credentials: question.credentials.clone(),
             is_learner: offer.is_learner,
@@ -211,16 +217,16 @@ impl Attempt {
             outcome = Err(joining.undo(report.clone(), is_member).await.unwrap_or_else(incomplete));
         }
         let end = *joining.end.lock();
-        if outcome.is_err() && end == Some(End::Undone) {
+        if outcome.is_err() && end == Some(JoinOutcome::Undone) {
             clean_up(&paths, earlier)?;
         }
         Ok(outcome?)
     }
 
     /// Returns the `kat-state.json` content with which the join begins or resumes.
-    fn record(&self) -> Record {
+    fn record(&self) -> NodeRecord {
         let begun = self.previous.as_ref().filter(|record| record.state == State::JoinInProgress);
-        Record {
+        NodeRecord {
             state: State::JoinInProgress,
             step: Step::Keys,
             cluster_name: self.offer.cluster.clone(),
@@ -235,32 +241,32 @@ impl Attempt {
 
     /// Moves the store of the directory's previous node aside. Returns what is needed to restore
     /// that node; `None` if there was none.
-    fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<Earlier>, Report> {
+    fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<PreviousNode>, Report> {
         let Some(previous) = &self.previous else { return Ok(None) };
         if previous.state == State::JoinInProgress {
             return Ok(previous.earlier.clone());
         }
-        let record = Box::new(Record { earlier: None, ..previous.clone() });
+        let record = Box::new(NodeRecord { earlier: None, ..previous.clone() });
         let data_dir = &self.paths.data_dir;
         if !member_exists(data_dir)? {
-            return Ok(Some(Earlier { record, store: None }));
+            return Ok(Some(PreviousNode { record, store: None }));
         }
         let store = format!("{MEMBER}-{}", Timestamp::now().as_second());
         let old = data_dir.join(&store);
         pinned::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
         news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
-        Ok(Some(Earlier { record, store: Some(store) }))
+        Ok(Some(PreviousNode { record, store: Some(store) }))
     }
 }
 
 /// Loads this machine's part of the configuration, and reads the record of its data directory.
-fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<Record>), Failure> {
+fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<NodeRecord>), Failure> {
     let inputs = Inputs { purpose: Purpose::Join, ..inputs };
     let look = load(&inputs)?;
     let paths = choose(&look, Purpose::Join, &inputs.environment)?;
     let Some(record) = previous(&paths.data_dir)? else { return Ok((inputs, look, paths, None)) };
     // A node that comes back keeps its name, its address and its ports.
-    let inputs = Inputs { stored: None, ..recall(inputs, &record) };
+    let inputs = Inputs { stored: None, ..with_node_record(inputs, &record) };
     let look = load(&inputs)?;
     let paths = paths.of_node(&look.spec);
     Ok((inputs, look, paths, Some(record)))
@@ -268,10 +274,14 @@ fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<Record>), Fai
 
 /// Gives a rejoining node a new key, so that revoking the member that it replaces also revokes the
 /// old key. The old key stays only if an earlier attempt has bound the token to it.
-async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Question) {
-    let Some(fresh) = NewNode::fresh() else { return };
+async fn change_key(
+    client: &JoinClient,
+    node: &mut JoiningNodeKey,
+    question: &mut JoinCheckRequest,
+) {
+    let Some(fresh) = JoiningNodeKey::fresh() else { return };
     question.credentials.key = fresh.id();
-    match client.post::<Offer>("/join/check", &*question).await {
+    match client.post::<JoinCheckResponse>("/join/check", &*question).await {
         Ok(_) => *node = fresh,
         Err(_) => question.credentials.key = node.id(),
     }
@@ -279,23 +289,23 @@ async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Ques
 
 /// Asks the cluster to add this node as a learner, and writes the certificates and an empty member.
 async fn admit(
-    joining: &Joining,
-    question: Question,
-    node: &NewNode,
+    joining: &PendingJoin,
+    question: JoinCheckRequest,
+    node: &JoiningNodeKey,
     config: &Config,
     paths: &Paths,
-    record: &mut Record,
+    record: &mut NodeRecord,
 ) -> Result<(), Report> {
     let begin = Instant::now();
-    let application = Application {
+    let application = AddLearnerRequest {
         question,
         peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
         request: node.request()?,
         hosts: subject(config).hosts,
     };
     // A signal does not cancel this request: undoing the join needs to know its result.
-    let admission: Admission = joining.client.post("/join/add", &application).await?;
-    let Admission { certificate, authority_key, .. } = &admission;
+    let admission: AddLearnerResponse = joining.client.post("/join/add", &application).await?;
+    let AddLearnerResponse { certificate, authority_key, .. } = &admission;
     node.write_certificate(&paths.pki_dir, certificate, authority_key)?;
     let id = MemberId(admission.member);
     let is_same = record.member_id == id.to_string() && member_exists(&paths.data_dir)?;
@@ -310,7 +320,7 @@ async fn admit(
 }
 
 /// Removes the files of a failed join, and restores the `earlier` node if there was one.
-fn clean_up(paths: &Paths, earlier: Option<Earlier>) -> Result<(), Report> {
+fn clean_up(paths: &Paths, earlier: Option<PreviousNode>) -> Result<(), Report> {
     let Paths { data_dir, pki_dir, .. } = paths;
     remove_member(data_dir)?;
     // An earlier node that is still a member needs its certificates.
@@ -318,7 +328,7 @@ fn clean_up(paths: &Paths, earlier: Option<Earlier>) -> Result<(), Report> {
         remove(pki_dir)?;
     }
     // `agent_dir` stays: without it, the service would create a cluster at the next boot.
-    let Some(Earlier { record, store }) = earlier else {
+    let Some(PreviousNode { record, store }) = earlier else {
         for name in [RESERVE, SOCKET, RECORD_COPY, NODE_RECORD, LOCK] {
             let path = data_dir.join(name);
             unless_missing(pinned::remove_file(&path))
@@ -349,24 +359,28 @@ fn incomplete() -> Report {
 }
 
 /// Reads a data directory's `kat-state.json`, if any. Refuses a directory that `join` may not use.
-fn previous(data_dir: &Path) -> Result<Option<Record>, Report> {
+fn previous(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
     Lock::check_free(data_dir)?;
     match inspect(data_dir)? {
-        Contents::Empty => Ok(None),
-        Contents::Node(record) => match record.state {
+        DataDirContents::Empty => Ok(None),
+        DataDirContents::Node(record) => match record.state {
             State::InitRequested | State::InitInProgress => Err(unfinished(data_dir)),
             State::JoinRequested => Ok(None),
             _ => Ok(Some(*record)),
         },
-        Contents::EtcdStore => Err(etcd_store(data_dir)),
-        Contents::ForeignFiles(names) => Err(foreign_files(data_dir, &names)),
+        DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
+        DataDirContents::ForeignFiles(names) => Err(foreign_files(data_dir, &names)),
     }
 }
 
 /// Refuses a data directory whose node is in another cluster, or is a member under another name.
 /// Under its own name, a member that is down is replaced: its store may be damaged or old.
-fn check_previous(record: &Record, offer: &Offer, data_dir: &Path) -> Result<(), Report> {
-    let Record { state, uid, cluster_name, node_name, member_id, .. } = record;
+fn check_previous(
+    record: &NodeRecord,
+    offer: &JoinCheckResponse,
+    data_dir: &Path,
+) -> Result<(), Report> {
+    let NodeRecord { state, uid, cluster_name, node_name, member_id, .. } = record;
     if [State::Removed, State::JoinInProgress].contains(state) {
         return Ok(());
     }
@@ -408,7 +422,7 @@ fn api_url(text: &str) -> Result<Endpoint, Report> {
     }
 }
 
-fn check_authority(greeting: &Greeting, token: &Token, url: &Endpoint) -> Result<(), Report> {
+fn check_authority(greeting: &CaResponse, token: &Token, url: &Endpoint) -> Result<(), Report> {
     let hash = hash_of(&greeting.authority)?;
     // The hash covers only the first certificate, but all certificates in the text would be
     // trusted.
@@ -422,9 +436,9 @@ fn check_authority(greeting: &Greeting, token: &Token, url: &Endpoint) -> Result
     Err(Kind::OTHER_AUTHORITY.report(what, fix).because(why))
 }
 
-fn check_clock(greeting: &Greeting, now: i64) -> Result<(), Report> {
+fn check_clock(greeting: &CaResponse, now: i64) -> Result<(), Report> {
     let apart = greeting.now.abs_diff(now);
-    if apart <= CLOCK_DRIFT_MAX {
+    if apart <= CLOCK_SKEW_SECONDS_MAX {
         return Ok(());
     }
     let direction = if now < greeting.now { "behind" } else { "ahead of" };
@@ -440,7 +454,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_wrong_is_reported_with_its_direction() {
         let check = |theirs, ours| {
-            let greeting = Greeting { authority: String::new(), now: theirs };
+            let greeting = CaResponse { authority: String::new(), now: theirs };
             check_clock(&greeting, ours).err().map(|report| (report.exit, report.what))
         };
         assert_eq!((check(5000, 5060), check(5060, 5000)), (None, None));

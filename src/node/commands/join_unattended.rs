@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-use super::join::{Attempt, JoinRequest};
+use super::join::{JoinAttempt, JoinRequest};
 use super::token_file;
 use crate::data_dir::lineage::replaced_by;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::place::{self, Place};
+use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{Contents, Record, State};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, State};
 use crate::join::catch_up::{JoinProgress, OnJoinProgress, interrupted};
 use crate::join::token::Token;
 use crate::pki::Pki;
@@ -27,11 +27,11 @@ use crate::runtime::lifecycle::OnReady;
 use kat_server::config::{Config, Inputs};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log;
-use kat_server::process::{SecondSignal, Stop, notify};
+use kat_server::process::{SecondSignal, StopSignal, notify};
 
 /// How long the service waits for its token file and for the cluster. Then it exits, so that
 /// `systemctl start` returns, and the service manager starts it again.
-const PATIENCE: Duration = Duration::from_secs(120);
+const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// The file in `agent_dir` that records the token id and member id of the last `join --exit`.
@@ -55,8 +55,8 @@ pub async fn join_and_exit(
         ));
         return Ok(());
     }
-    let stop = Stop::listen(SecondSignal::Exits)?;
-    let preparing = Attempt::prepare(inputs.clone(), &request, &news);
+    let stop = StopSignal::listen(SecondSignal::Exits)?;
+    let preparing = JoinAttempt::prepare(inputs.clone(), &request, &news);
     let attempt = stop.token.run_until_cancelled(preparing).await;
     let attempt = attempt.ok_or_else(|| interrupted(&stop))??;
     let joined = stop.token.clone();
@@ -76,8 +76,8 @@ pub async fn join_and_exit(
 
 /// Returns the path and the text of the receipt for a token, if this machine has a joined node.
 fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
-    let Place { paths, contents, .. } = place::of(inputs.clone()).ok()?;
-    let Contents::Node(record) = contents else { return None };
+    let DataDirectory { paths, contents, .. } = place::of(inputs.clone()).ok()?;
+    let DataDirContents::Node(record) = contents else { return None };
     let text = format!("token {} member {}\n", token.id, record.member_id);
     let is_member = record.state == State::Joined
         && record.refused.is_none()
@@ -87,8 +87,8 @@ fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
 
 /// A join that `join.url` and `join.tokenFile` in the configuration request, after its checks.
 pub(crate) struct ConfiguredJoin {
-    stop: Stop,
-    attempt: Attempt,
+    stop: StopSignal,
+    attempt: JoinAttempt,
 }
 
 impl ConfiguredJoin {
@@ -106,7 +106,7 @@ impl ConfiguredJoin {
         on_ready: OnReady,
     ) -> Result<(), Failure> {
         log::start(config.spec.log_format, &config.spec.log_level);
-        let stop = Stop::listen(SecondSignal::Exits)?;
+        let stop = StopSignal::listen(SecondSignal::Exits)?;
         let Some(attempt) = stop.token.run_until_cancelled(wait(&inputs, config)).await else {
             return Ok(());
         };
@@ -124,7 +124,7 @@ impl ConfiguredJoin {
         // Before the handlers of signals are installed: the checks change nothing.
         match prepare(inputs, config).await {
             Ok(attempt) => {
-                Ok(Some(ConfiguredJoin { stop: Stop::listen(SecondSignal::Exits)?, attempt }))
+                Ok(Some(ConfiguredJoin { stop: StopSignal::listen(SecondSignal::Exits)?, attempt }))
             }
             Err(failure) => {
                 let why = failure.summary();
@@ -136,13 +136,13 @@ impl ConfiguredJoin {
 
     /// Joins, and runs the node until it is asked to stop.
     pub(crate) async fn run(self, on_ready: OnReady) -> Result<(), Failure> {
-        let running = Box::pin(self.attempt.carry_out(&self.stop, log_news(), on_ready));
+        let running = Box::pin(self.attempt.carry_out(&self.stop, log_progress(), on_ready));
         running.await.map_err(restartable)
     }
 
     /// Warns if this node has created its own cluster, but its configured token is for another
     /// cluster.
-    pub(crate) fn warn_if_elsewhere(config: &Config, paths: &Paths, node: &Record) {
+    pub(crate) fn warn_if_elsewhere(config: &Config, paths: &Paths, node: &NodeRecord) {
         let text = config.spec.join_token_file.as_ref().and_then(|it| token_file::read(it).ok());
         let token = text.and_then(|text| Token::parse(&text).ok());
         let own = Pki::open(&paths.pki_dir).ok().map(|pki| pki.authority_hash());
@@ -158,12 +158,14 @@ impl ConfiguredJoin {
 }
 
 /// Repeats the join checks while they fail for a temporary reason, until the timeout.
-async fn wait(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
+async fn wait(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
     let (begin, mut logged) = (Instant::now(), String::new());
     loop {
         let failure = match prepare(inputs, config).await {
             Ok(attempt) => return Ok(attempt),
-            Err(failure) if may_pass(&failure) && begin.elapsed() < PATIENCE => failure,
+            Err(failure) if is_temporary(&failure) && begin.elapsed() < JOIN_WAIT_TIMEOUT => {
+                failure
+            }
             Err(failure) => return Err(restartable(failure)),
         };
         let why = failure.summary().replace('\n', " ");
@@ -177,7 +179,7 @@ async fn wait(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
 }
 
 /// Reads the token file, and makes all checks.
-async fn prepare(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
+async fn prepare(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
     let (Some(url), Some(file)) = (&config.spec.join_url, &config.spec.join_token_file) else {
         let what = "join.url and join.tokenFile are needed together, and only one is set";
         let fix = "set both to join a cluster, or neither to create one";
@@ -186,7 +188,7 @@ async fn prepare(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
     let (url, token) = (url.clone(), read_token(file)?);
     let request = JoinRequest { url, token, allow_degraded: false, is_dry_run: false };
     let quiet: OnJoinProgress = Arc::new(drop);
-    Attempt::prepare(inputs.clone(), &request, &quiet).await
+    JoinAttempt::prepare(inputs.clone(), &request, &quiet).await
 }
 
 fn read_token(file: &Path) -> Result<String, Report> {
@@ -205,7 +207,7 @@ fn read_token(file: &Path) -> Result<String, Report> {
 }
 
 /// Returns whether a join failure is temporary: the join may succeed later without a local change.
-fn may_pass(failure: &Failure) -> bool {
+fn is_temporary(failure: &Failure) -> bool {
     let kinds = [
         Kind::JOIN_LATER,
         Kind::UNREACHABLE,
@@ -242,7 +244,7 @@ fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
 }
 
 /// Writes the steps of the join to the log, and its progress to the service manager.
-fn log_news() -> OnJoinProgress {
+fn log_progress() -> OnJoinProgress {
     Arc::new(|news| match news {
         JoinProgress::Done(text, _) | JoinProgress::Note(text) => {
             tracing::info!(event = "join", "{text}");

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::data_dir::place::local_node;
-use crate::join::admin_routes::RemovalWish;
+use crate::join::admin_routes::RemovalRequest;
 use crate::join::removal::Removal;
-use crate::join::wire::{NewToken, TokenRow, TokenWish};
+use crate::join::wire::{CreateTokenRequest, NewToken, TokenRow};
 use kat_server::config::Inputs;
 use kat_server::errors::Failure;
 
@@ -18,7 +18,7 @@ pub async fn create_token(
     is_learner: bool,
     ttl: Duration,
 ) -> Result<NewToken, Failure> {
-    let wish = TokenWish { is_learner, seconds: ttl.as_secs() };
+    let wish = CreateTokenRequest { is_learner, seconds: ttl.as_secs() };
     local_node(inputs)?.post("/tokens", &wish).await
 }
 
@@ -47,6 +47,6 @@ pub async fn remove_member(
     member: &str,
     is_plan: bool,
 ) -> Result<Removal, Failure> {
-    let wish = RemovalWish { member: member.to_owned(), is_plan };
+    let wish = RemovalRequest { member: member.to_owned(), is_plan };
     local_node(inputs)?.post("/members/remove", &wish).await
 }

@@ -14,15 +14,15 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::certificates::subject;
-use crate::context::facts::Position;
+use crate::context::facts::LogPosition;
 use crate::data_dir::lineage;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::place::{self, Place, last_written};
+use crate::data_dir::place::{self, DataDirectory, last_written};
 use crate::data_dir::refusals::{check_state, joining, no_cluster, with_repair};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{Record, State};
+use crate::data_dir::state_file::{NodeRecord, State};
 use crate::options::replica_options;
-use crate::survivors::{self, Advice, Other};
+use crate::survivors::{self, PeerPosition, RecoveryAdvice};
 use kat_core::replica::{self, Replica};
 use kat_core::store::{Caller, Request};
 use kat_core::tasks::spawn_blocking;
@@ -44,8 +44,8 @@ pub struct StoppedNode {
     pub has_other_members: bool,
     /// The command that starts the node.
     pub next: String,
-    advice: Advice,
-    record: Record,
+    advice: RecoveryAdvice,
+    record: NodeRecord,
     data_dir: PathBuf,
     options: replica::Options,
 }
@@ -57,7 +57,7 @@ pub struct StoppedNode {
 /// There is no node, it runs, or its store is damaged.
 pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let environment = inputs.environment.clone();
-    let Place { config, paths, contents } = place::of(inputs)?;
+    let DataDirectory { config, paths, contents } = place::of(inputs)?;
     let Paths { data_dir, pki_dir, .. } = paths;
     let record = contents.node(&data_dir)?.clone();
     check_state(&record, &data_dir)?;
@@ -77,13 +77,14 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
         return Err(joining(&data_dir).into());
     }
     members.retain(|other| other.id != own.member.0);
-    let others = survivors::ask(own, &subject(&config), &pki_dir, members).await;
+    let others = survivors::query_positions(own, &subject(&config), &pki_dir, members).await;
     let has_vote = member.reader.voters().contains(&own.member);
-    let position = Position::of(&member, written);
+    let position = LogPosition::of(&member, written);
     let replaced_by = lineage::replaced_by(&data_dir)?;
-    let advice = match (Advice::new(has_vote, position, member.term, &others), &replaced_by) {
+    let advice = match (RecoveryAdvice::new(has_vote, position, member.term, &others), &replaced_by)
+    {
         // This node refuses to start.
-        (Advice::Start, Some(by)) => Advice::Join(by.clone()),
+        (RecoveryAdvice::Start, Some(by)) => RecoveryAdvice::Join(by.clone()),
         (advice, _) => advice,
     };
     Ok(StoppedNode {
@@ -106,7 +107,7 @@ impl StoppedNode {
     /// A recovery from this node is not advisable. The error says what to do instead.
     pub fn check(&self, allow_older: bool) -> Result<(), Failure> {
         match self.advice.refusal() {
-            Some(_) if allow_older && matches!(self.advice, Advice::UseOther(_)) => Ok(()),
+            Some(_) if allow_older && matches!(self.advice, RecoveryAdvice::UseOther(_)) => Ok(()),
             Some(refusal) => Err(refusal.into()),
             None => Ok(()),
         }
@@ -121,7 +122,7 @@ impl StoppedNode {
         let _lock = Lock::take(&data_dir)?;
         let removed = self.force_new_cluster().await;
         // Root may have written files of a node that runs as another user.
-        removed.and(crate::backup::give_back(&data_dir).map_err(Failure::from))
+        removed.and(crate::backup::restore_ownership(&data_dir).map_err(Failure::from))
     }
 
     async fn force_new_cluster(self) -> Result<(), Failure> {
@@ -140,7 +141,7 @@ impl StoppedNode {
         lineage::forget_replacement(&self.data_dir)?;
         if self.record.state == State::JoinInProgress {
             // The cluster that the node was joining no longer exists.
-            Record { state: State::Joined, ..self.record }.write(&self.data_dir)?;
+            NodeRecord { state: State::Joined, ..self.record }.write(&self.data_dir)?;
         }
         Ok(())
     }
@@ -167,10 +168,10 @@ fn unreadable(why: &tokio::task::JoinError) -> Report {
 }
 
 fn describe(
-    record: &Record,
-    position: Position,
-    others: &[Other],
-    advice: &Advice,
+    record: &NodeRecord,
+    position: LogPosition,
+    others: &[PeerPosition],
+    advice: &RecoveryAdvice,
     replaced_by: Option<&str>,
 ) -> String {
     let mut text = String::new();

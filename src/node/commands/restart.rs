@@ -8,8 +8,8 @@
 use crate::backup;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::place;
-use crate::data_dir::remember::recall;
-use crate::data_dir::state_file::Record;
+use crate::data_dir::remember::with_node_record;
+use crate::data_dir::state_file::NodeRecord;
 use crate::keys::log_unusable_config;
 use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, start_log};
@@ -18,10 +18,10 @@ use kat_server::config::{Config, Inputs, Purpose, Spec, load};
 use kat_server::errors::Failure;
 use kat_server::log;
 use kat_server::member::{Lock, make_private};
-use kat_server::process::{SecondSignal, Stop};
+use kat_server::process::{SecondSignal, StopSignal};
 
 /// A configuration with which the node can start.
-struct Prepared {
+struct StartConfig {
     /// The inputs from which `config` was loaded.
     inputs: Inputs,
     config: Config,
@@ -35,17 +35,18 @@ struct Prepared {
 async fn prepare(
     inputs: &Inputs,
     purpose: Purpose,
-    record: &mut Record,
-) -> Result<Prepared, Failure> {
-    let recalled = |record: &Record| Inputs { purpose, ..recall(inputs.clone(), record) };
+    record: &mut NodeRecord,
+) -> Result<StartConfig, Failure> {
+    let recalled =
+        |record: &NodeRecord| Inputs { purpose, ..with_node_record(inputs.clone(), record) };
     let mut unusable = None;
     if let Some(newer) = record.newer_config.take() {
-        let tried = Record { cluster_config: newer, ..record.clone() };
+        let tried = NodeRecord { cluster_config: newer, ..record.clone() };
         let inputs = recalled(&tried);
         match attempt(&inputs).await {
             Ok((config, ports)) => {
                 *record = tried;
-                return Ok(Prepared { inputs, config, ports, unusable });
+                return Ok(StartConfig { inputs, config, ports, unusable });
             }
             Err(why) => unusable = Some(why.summary()),
         }
@@ -60,7 +61,7 @@ async fn prepare(
     if inputs.stored.is_none() {
         record.cluster_config = config.spec.cluster_json();
     }
-    Ok(Prepared { inputs, config, ports, unusable })
+    Ok(StartConfig { inputs, config, ports, unusable })
 }
 
 async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
@@ -71,7 +72,11 @@ async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
 
 /// Locks a data directory, waiting for commands that are reading it; `None` if the node is asked to
 /// stop meanwhile.
-async fn take_lock(inputs: &Inputs, paths: &Paths, stop: &Stop) -> Result<Option<Lock>, Failure> {
+async fn take_lock(
+    inputs: &Inputs,
+    paths: &Paths,
+    stop: &StopSignal,
+) -> Result<Option<Lock>, Failure> {
     if let Ok(lock) = Lock::take(&paths.data_dir) {
         return Ok(Some(lock));
     }
@@ -89,17 +94,17 @@ pub(crate) async fn restart(
     inputs: Inputs,
     purpose: Purpose,
     paths: &Paths,
-    record: Record,
+    record: NodeRecord,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     Lock::check_free(&paths.data_dir)?;
     space::make_room(&paths.data_dir);
-    let stop = Stop::listen(SecondSignal::Exits)?;
+    let stop = StopSignal::listen(SecondSignal::Exits)?;
     // Before the ports are bound: `kat-agent status` would find them in use by a node that waits.
     let Some(lock) = take_lock(&inputs, paths, &stop).await? else { return Ok(()) };
     let mut record = record;
     let prepared = prepare(&inputs, purpose, &mut record).await?;
-    let Prepared { inputs, config, ports, unusable } = prepared;
+    let StartConfig { inputs, config, ports, unusable } = prepared;
     let paths = &paths.of_node(&config.spec);
     start_log(&config, paths);
     if let Some(why) = unusable {
@@ -112,7 +117,7 @@ pub(crate) async fn restart(
         tracing::info!(event = "already_initialised", member, "{text} {member}");
     }
     make_private(&paths.data_dir)?;
-    let record = Record {
+    let record = NodeRecord {
         node_name: config.node_name.clone(),
         remembered: config.remembered(),
         address: Some(config.address.ip),

@@ -17,7 +17,7 @@ use crate::data_dir::lineage::replaced_by;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place;
 use crate::data_dir::refusals::{check_state, lost_data};
-use crate::data_dir::state_file::{Contents, State, inspect};
+use crate::data_dir::state_file::{DataDirContents, State, inspect};
 use crate::runtime::lifecycle::OnReady;
 use kat_server::config::{Config, Inputs, Purpose, load};
 use kat_server::errors::Failure;
@@ -64,21 +64,21 @@ pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failur
     }
     let paths = paths_of(&inputs, &look, Purpose::Init)?;
     match inspect(&paths.data_dir)? {
-        Contents::Empty if paths.had_node() => Err(lost_data(&paths).into()),
-        Contents::Empty => init(inputs, on_ready).await,
-        Contents::Node(record) if record.state == State::InitInProgress => {
+        DataDirContents::Empty if paths.had_node() => Err(lost_data(&paths).into()),
+        DataDirContents::Empty => init(inputs, on_ready).await,
+        DataDirContents::Node(record) if record.state == State::InitInProgress => {
             init(inputs, on_ready).await
         }
-        Contents::Node(_) | Contents::EtcdStore | Contents::ForeignFiles(_) => {
-            run_existing(inputs, &look, on_ready).await
-        }
+        DataDirContents::Node(_)
+        | DataDirContents::EtcdStore
+        | DataDirContents::ForeignFiles(_) => run_existing(inputs, &look, on_ready).await,
     }
 }
 
 /// Joins a cluster unless the data directory has a member of one.
 async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
     let paths = paths_of(&inputs, look, Purpose::Join)?;
-    let Contents::Node(record) = inspect(&paths.data_dir)? else {
+    let DataDirContents::Node(record) = inspect(&paths.data_dir)? else {
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     };
     let is_member = matches!(record.state, State::Initialised | State::Joined);

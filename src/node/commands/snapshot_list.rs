@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-use crate::backup::check::{Hash, check};
+use crate::backup::check::{HashPolicy, check};
 use crate::backup::directory::find;
-use crate::backup::input::Input;
+use crate::backup::input::SnapshotInput;
 use crate::backup::names::{Backup, parse_copy};
 use crate::backup::progress::Progress;
 use kat_server::config::Inputs;
@@ -66,9 +66,9 @@ pub fn list(
         Reverse((it.backup.as_ref().map(|backup| backup.time), it.modified, it.file.clone()))
     });
     for Candidate { file, mut backup, modified, bytes } in found {
-        let revision = Input::open(&file, &paths.data_dir, progress).and_then(|input| {
+        let revision = SnapshotInput::open(&file, &paths.data_dir, progress).and_then(|input| {
             let revision =
-                check(&file, &input.file, Hash::Required, progress, &mut |_| {})?.revision;
+                check(&file, &input.file, HashPolicy::Required, progress, &mut |_| {})?.revision;
             backup = input.backup(revision);
             Ok(revision)
         });

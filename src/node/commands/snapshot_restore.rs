@@ -17,12 +17,12 @@ use uuid::Uuid;
 
 use super::init::new_record;
 use crate::access::SnapshotAccess;
-use crate::backup::check::{Hash, check};
+use crate::backup::check::{HashPolicy, check};
 use crate::backup::destination::Destination;
 use crate::backup::directory::{self, find};
-use crate::backup::input::Input;
-use crate::backup::keys::Keys;
-use crate::backup::ownership::{User, give_back};
+use crate::backup::input::SnapshotInput;
+use crate::backup::keys::SnapshotKeys;
+use crate::backup::ownership::{User, restore_ownership};
 use crate::backup::partial::sync_parent;
 use crate::backup::progress::Progress;
 use crate::backup::revision::REVISIONS_SKIPPED;
@@ -32,22 +32,22 @@ use crate::data_dir::lineage::record_predecessors;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{etcd_store, foreign_files, joining};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{Contents, Record, State, Step};
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, without_uid};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, Step};
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, ClusterKeys, without_uid};
 use crate::pki::{copy_certificates, from_archive};
-use crate::space::{measure, remove_reserve};
+use crate::space::{remove_reserve, total_and_free_bytes};
 use kat_archive::Location;
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::kat::archive::Row;
 use kat_proto::units;
-use kat_server::config::{Config, Inputs, Purpose, Spec, Stored, load};
+use kat_server::config::{Config, Inputs, Purpose, Spec, StoredConfig, load};
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::log::printable;
 use kat_server::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
 
 /// The disk space, in bytes, that a restored store needs beyond the size of the snapshot.
-pub(super) const SPACE_BYTES: u64 = 32 << 20;
+pub(super) const RESTORE_OVERHEAD_BYTES: u64 = 32 << 20;
 
 /// The arguments of `kat-agent snapshot restore`.
 #[derive(Clone, Debug)]
@@ -100,9 +100,9 @@ pub struct PlannedRestore {
     /// The summary that the operator confirms.
     pub plan: RestorePlan,
     file: File,
-    keys: Keys,
+    keys: SnapshotKeys,
     access: SnapshotAccess,
-    record: Record,
+    record: NodeRecord,
     config: Config,
     paths: Paths,
     destination: Destination,
@@ -112,7 +112,7 @@ pub struct PlannedRestore {
 }
 
 /// A snapshot that was rebuilt from the archive (the continuous backup) for one point in time.
-pub struct Fetched {
+pub struct ArchiveSnapshot {
     /// The snapshot, in a temporary file.
     pub file: File,
     /// The point in time of the snapshot, in milliseconds since 1970, if it is known.
@@ -123,7 +123,7 @@ pub struct Fetched {
 
 /// The result of a completed restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreResult {
     /// Where the old data directory is, if there was one.
     pub old: Option<PathBuf>,
     /// The command that starts the node.
@@ -148,7 +148,7 @@ pub fn plan(
 pub fn plan_from(
     inputs: &Inputs,
     options: &RestoreOptions,
-    fetch: impl FnOnce() -> Result<Option<Fetched>, Failure>,
+    fetch: impl FnOnce() -> Result<Option<ArchiveSnapshot>, Failure>,
     progress: &Progress,
 ) -> Result<PlannedRestore, Failure> {
     let mut place = find(inputs)?;
@@ -164,14 +164,14 @@ pub fn plan_from(
     let old = old_record(place.contents, &data_dir)?;
     let path = &options.file;
     let (input, millis, certificates) = match fetch()? {
-        Some(Fetched { file, millis, certificates }) => (Input::of(file), millis, certificates),
-        None => (Input::open(path, &data_dir, progress)?, None, Vec::new()),
+        Some(fetched) => (SnapshotInput::of(fetched.file), fetched.millis, fetched.certificates),
+        None => (SnapshotInput::open(path, &data_dir, progress)?, None, Vec::new()),
     };
-    let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
-    let (mut keys, mut access) = (Keys::default(), SnapshotAccess::default());
+    let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
+    let (mut keys, mut access) = (SnapshotKeys::default(), SnapshotAccess::default());
     let examined = check(path, &input.file, hash, progress, &mut |row| {
-        keys.take(row);
-        access.take(row);
+        keys.add_version(row);
+        access.add_version(row);
     })?;
     let has_old_store = old.is_some();
     let (record, config) = match old {
@@ -216,29 +216,31 @@ pub fn plan_from(
 }
 
 /// Returns the record of the node in a data directory, and refuses one that holds something else.
-fn old_record(contents: Contents, data_dir: &Path) -> Result<Option<Record>, Report> {
+fn old_record(contents: DataDirContents, data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
     match contents {
-        Contents::Empty => Ok(None),
-        Contents::Node(record) => match record.state {
+        DataDirContents::Empty => Ok(None),
+        DataDirContents::Node(record) => match record.state {
             State::JoinRequested | State::JoinInProgress => Err(joining(data_dir)),
             _ => Ok(Some(*record)),
         },
-        Contents::EtcdStore => Err(etcd_store(data_dir)),
-        Contents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => Ok(None),
-        Contents::ForeignFiles(names) => {
+        DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
+        DataDirContents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => {
+            Ok(None)
+        }
+        DataDirContents::ForeignFiles(names) => {
             Err(foreign_files(data_dir, &names).because(printable(&names.join(", "))))
         }
     }
 }
 
 /// The record of an existing node after the restore.
-fn restored_record(record: Record) -> Record {
-    Record { state: State::Initialised, step: Step::Keys, ..record }
+fn restored_record(record: NodeRecord) -> NodeRecord {
+    NodeRecord { state: State::Initialised, step: Step::Keys, ..record }
 }
 
 /// Returns the record and the configuration of a new node. A kat snapshot contains the cluster's
 /// name and configuration; for an etcd snapshot, the operator must supply them.
-fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
+fn new_node(inputs: &Inputs, keys: &SnapshotKeys) -> Result<(NodeRecord, Config), Failure> {
     // Any client can write these keys, and both become parts of file names and of messages.
     let is_plain = |text: &String| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
@@ -251,9 +253,9 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
     };
     let json = keys.text(CLUSTER_CONFIG).filter(|json| Spec::from_cluster_json(json).is_ok());
     let cluster_json = json.map_or_else(|| "{}".to_owned(), |json| without_uid(&json).0);
-    let stored = Some(Stored { name, cluster_json: cluster_json.clone() });
+    let stored = Some(StoredConfig { name, cluster_json: cluster_json.clone() });
     let config = load(&Inputs { purpose: Purpose::Run, stored, ..inputs.clone() })?;
-    let record = Record { uid, cluster_config: cluster_json, ..new_record(&config) };
+    let record = NodeRecord { uid, cluster_config: cluster_json, ..new_record(&config) };
     Ok((restored_record(record), config))
 }
 
@@ -294,7 +296,7 @@ impl PlannedRestore {
     ///
     /// # Errors
     /// There is too little space, or the command was interrupted. The old store is unchanged.
-    pub fn carry_out(self, progress: &Progress) -> Result<Restored, Failure> {
+    pub fn carry_out(self, progress: &Progress) -> Result<RestoreResult, Failure> {
         let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
         let failed = |why: io::Error| disk("replace", path, &why);
         let is_whole = matches!(self.destination, Destination::Whole(_));
@@ -305,7 +307,7 @@ impl PlannedRestore {
         let needs_lock = self.plan.has_old_store || !is_whole;
         let lock = needs_lock.then(|| Lock::hold(data_dir)).transpose()?;
         if lock.is_some() && data_dir.join(LOCK).exists() {
-            user.give(&data_dir.join(LOCK)).map_err(failed)?;
+            user.chown_tree(&data_dir.join(LOCK)).map_err(failed)?;
         }
         // What an interrupted restore has left is removed first: it may have filled the disk.
         let new = Replacement::of(path).map_err(failed)?;
@@ -322,9 +324,9 @@ impl PlannedRestore {
             let below = self.paths.pki_dir.strip_prefix(data_dir).ok().filter(|_| is_whole);
             let pki_dir = below.map_or(self.paths.pki_dir.clone(), |below| new.path.join(below));
             from_archive(&pki_dir, &self.certificates)?;
-            user.give(&pki_dir).map_err(failed)?;
+            user.chown_tree(&pki_dir).map_err(failed)?;
         }
-        user.give(&new.path).map_err(failed)?;
+        user.chown_tree(&new.path).map_err(failed)?;
         if progress.has_stopped() {
             return Err(crate::backup::progress::interrupted().into());
         }
@@ -335,7 +337,7 @@ impl PlannedRestore {
             // The next restore may need the archive, and the operator deletes the old directory.
             fs::rename(old.join(Location::LOCAL), data_dir.join(Location::LOCAL)).ok();
         }
-        Ok(Restored { old, next: self.next })
+        Ok(RestoreResult { old, next: self.next })
     }
 
     /// Creates the directories of a node that has none yet.
@@ -355,9 +357,13 @@ impl PlannedRestore {
 
     /// Installs only the `member` directory, and writes `kat-state.json` in a separate step. After
     /// a crash between the steps the directory has a record, and the restore can be repeated.
-    fn swap_member(&self, new: Replacement, record: &Record) -> Result<Option<PathBuf>, Report> {
+    fn swap_member(
+        &self,
+        new: Replacement,
+        record: &NodeRecord,
+    ) -> Result<Option<PathBuf>, Report> {
         let data_dir = &self.plan.data_dir;
-        let write_record = || record.write(data_dir).and_then(|()| give_back(data_dir));
+        let write_record = || record.write(data_dir).and_then(|()| restore_ownership(data_dir));
         if !self.plan.has_old_store {
             write_record()?;
         }
@@ -366,7 +372,7 @@ impl PlannedRestore {
     }
 
     /// Writes the member into a new directory, and returns its record.
-    fn write(&self, directory: &Path, progress: &Progress) -> Result<Record, Report> {
+    fn write(&self, directory: &Path, progress: &Progress) -> Result<NodeRecord, Report> {
         let config = &self.config;
         let peer_urls = config.advertised_peer_urls();
         let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
@@ -375,8 +381,10 @@ impl PlannedRestore {
         let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
         let cluster_json = self.record.newest_config().to_owned();
         let name = self.record.cluster_name.clone();
-        let cluster =
-            Cluster { uid: self.record.uid.clone(), stored: Stored { name, cluster_json } };
+        let cluster = ClusterKeys {
+            uid: self.record.uid.clone(),
+            stored: StoredConfig { name, cluster_json },
+        };
         let import_as = ImportAs::NewCluster {
             genesis,
             revisions_skipped: (self.plan.revision_after - self.plan.revision).unsigned_abs(),
@@ -394,7 +402,7 @@ impl PlannedRestore {
             // The node records its backup directory again when it starts.
             directory::record(&self.paths, &directory.join(MEMBER)).ok();
         }
-        Ok(Record { member_id, members: 1, election_key: None, ..self.record.clone() })
+        Ok(NodeRecord { member_id, members: 1, election_key: None, ..self.record.clone() })
     }
 
     /// Copies `pki/` into the new directory if it is inside the old data directory, so that client
@@ -408,8 +416,8 @@ impl PlannedRestore {
 
     fn check_space(&self, directory: &Path) -> Result<(), Report> {
         let failed = |why: io::Error| disk("look at", directory, &why);
-        let needed = self.file.metadata().map_err(failed)?.len() + SPACE_BYTES;
-        if measure(directory).ok().is_none_or(|(_, free)| free >= needed) {
+        let needed = self.file.metadata().map_err(failed)?.len() + RESTORE_OVERHEAD_BYTES;
+        if total_and_free_bytes(directory).ok().is_none_or(|(_, free)| free >= needed) {
             return Ok(());
         }
         let what = format!("the disk of {} has too little space", self.plan.data_dir.display());

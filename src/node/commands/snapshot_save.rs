@@ -14,27 +14,27 @@ use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
 
-use crate::admin::{Admin, Remote};
-use crate::backup::check::{Hash, check};
+use crate::admin::{AdminClient, RemoteCluster};
+use crate::backup::check::{HashPolicy, check};
 use crate::backup::directory::{check_mounted, of_node};
 use crate::backup::download::{cut_off, download};
-use crate::backup::names::Owner;
+use crate::backup::names::BackupOwner;
 use crate::backup::ownership::User;
-use crate::backup::partial::{Partial, cannot_write};
+use crate::backup::partial::{PartialFile, cannot_write};
 use crate::backup::progress::{Progress, interrupted};
-use crate::backup::routes::{PATH, SIZE};
-use crate::backup::write::{Hashing, eager, write_store};
-use crate::data_dir::place::Place;
+use crate::backup::routes::{SNAPSHOT_ROUTE, SNAPSHOT_SIZE_HEADER};
+use crate::backup::write::{HashingWriter, write_store, writeback_writer};
+use crate::data_dir::place::DataDirectory;
 use crate::data_dir::refusals::{no_cluster, with_repair};
-use crate::data_dir::state_file::Contents;
+use crate::data_dir::state_file::DataDirContents;
 use crate::options::replica_options;
 use kat_proto::paths::with_suffix;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, quoted};
-use kat_server::member::{Lock, Salvaged, StoppedMember};
+use kat_server::member::{Lock, SalvagedStore, StoppedMember};
 
 /// The destination of `kat-agent snapshot save`.
-pub enum Target {
+pub enum SnapshotTarget {
     /// A new file among the backups of the node.
     Backups,
     /// The file at the given path, which must not exist.
@@ -45,7 +45,7 @@ pub enum Target {
 
 /// A snapshot that was saved to a file and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Saved {
+pub struct SavedSnapshot {
     /// The path of the snapshot file.
     pub file: PathBuf,
     /// The file's size, in bytes.
@@ -59,12 +59,12 @@ pub struct Saved {
 ///
 /// # Errors
 /// There is no node, its store cannot be read, or the target cannot be written. If damage has cost
-/// keys, only a [`Target::File`] is written, and the error lists them.
+/// keys, only a [`SnapshotTarget::File`] is written, and the error lists them.
 pub async fn save(
     inputs: Inputs,
-    target: Target,
+    target: SnapshotTarget,
     progress: Progress,
-) -> Result<Option<Saved>, Failure> {
+) -> Result<Option<SavedSnapshot>, Failure> {
     let (saved, warning) = save_with_warning(inputs, target, progress).await?;
     if let Some(warning) = warning {
         tracing::warn!(event = "snapshot_incomplete", "{warning}");
@@ -75,9 +75,9 @@ pub async fn save(
 /// Saves a snapshot like [`save`], and also returns a warning if it may lack acknowledged writes.
 pub async fn save_with_warning(
     inputs: Inputs,
-    target: Target,
+    target: SnapshotTarget,
     progress: Progress,
-) -> Result<(Option<Saved>, Option<String>), Failure> {
+) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
     save_from(&Origin::Directory(&of_node(inputs)?), target, &progress).await
 }
 
@@ -85,34 +85,34 @@ pub async fn save_with_warning(
 /// member may be stale.
 #[doc(hidden)]
 pub async fn save_remote(
-    remote: Remote,
-    target: Target,
+    remote: RemoteCluster,
+    target: SnapshotTarget,
     progress: Progress,
-) -> Result<(Option<Saved>, Option<String>), Failure> {
+) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
     save_from(&Origin::Endpoints(&remote), target, &progress).await
 }
 
 /// The member to save: a local data directory, or client endpoints.
 enum Origin<'a> {
-    Directory(&'a Place),
-    Endpoints(&'a Remote),
+    Directory(&'a DataDirectory),
+    Endpoints(&'a RemoteCluster),
 }
 
 async fn save_from(
     origin: &Origin<'_>,
-    target: Target,
+    target: SnapshotTarget,
     progress: &Progress,
-) -> Result<(Option<Saved>, Option<String>), Failure> {
+) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
     let named = match target {
-        Target::Stream(mut out) => {
+        SnapshotTarget::Stream(mut out) => {
             let name = Path::new("standard output");
             return Ok((None, copy(origin, &mut out, name, false, progress).await?.0));
         }
-        Target::File(path) if is_stream(&path) => {
+        SnapshotTarget::File(path) if is_stream(&path) => {
             return Ok((None, copy(origin, open_stream(&path)?, &path, false, progress).await?.0));
         }
-        Target::File(path) => Some(path),
-        Target::Backups => None,
+        SnapshotTarget::File(path) => Some(path),
+        SnapshotTarget::Backups => None,
     };
     let (partial, backup) = match (&named, origin) {
         (Some(path), _) if path.exists() => {
@@ -120,13 +120,18 @@ async fn save_from(
         }
         (Some(path), _) => {
             let part = with_suffix(path, ".part");
-            (Partial::create(part.clone()).map_err(|why| cannot_write(&part, &why))?, None)
+            (PartialFile::create(part.clone()).map_err(|why| cannot_write(&part, &why))?, None)
         }
-        (None, Origin::Directory(Place { paths, contents: Contents::Node(record), .. })) => {
-            let (owner, directory) = (Owner::of(record), &paths.backup_path);
+        (
+            None,
+            Origin::Directory(DataDirectory {
+                paths, contents: DataDirContents::Node(record), ..
+            }),
+        ) => {
+            let (owner, directory) = (BackupOwner::of(record), &paths.backup_path);
             check_mounted(directory, &paths.data_dir)?;
             let created = User::of(&paths.data_dir).and_then(|user| user.create(directory));
-            let begin = || Partial::of_backup(directory, &owner);
+            let begin = || PartialFile::of_backup(directory, &owner);
             let begun = created.and_then(|()| tokio::task::block_in_place(begin));
             let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
             (partial, Some((paths, owner, time)))
@@ -136,14 +141,14 @@ async fn save_from(
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    let (out, is_named) = (eager(partial.file()), named.is_some());
+    let (out, is_named) = (writeback_writer(partial.file()), named.is_some());
     let (warning, loss) = copy(origin, out, partial.path(), is_named, progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
     let model = named.as_deref().map_or(data_dir, Path::parent);
     if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
         // A network share may refuse this, and the snapshot is good all the same.
-        User::of(model).and_then(|user| user.give(partial.path())).ok();
+        User::of(model).and_then(|user| user.chown_tree(partial.path())).ok();
     }
     let name = |revision| match (named, backup) {
         (Some(path), _) => path,
@@ -224,52 +229,54 @@ async fn copy(
 
 /// Syncs and verifies a snapshot file, and renames it to the `name` for its revision.
 fn finish(
-    partial: Partial,
+    partial: PartialFile,
     name: impl FnOnce(i64) -> PathBuf,
     progress: &Progress,
-) -> Result<Saved, Report> {
+) -> Result<SavedSnapshot, Report> {
     let (file, path) = (partial.file(), partial.path().to_owned());
     let failed = |why: io::Error| cannot_write(&path, &why);
     file.sync_all().map_err(failed)?;
     let bytes = file.metadata().map_err(failed)?.len();
-    let revision = check(&path, file, Hash::Required, progress, &mut |_| {})?.revision;
+    let revision = check(&path, file, HashPolicy::Required, progress, &mut |_| {})?.revision;
     let file = name(revision);
     partial.publish(&file).map_err(|why| cannot_write(&file, &why))?;
-    Ok(Saved { file, bytes, revision })
+    Ok(SavedSnapshot { file, bytes, revision })
 }
 
 /// The source of a snapshot of a local data directory.
 enum Source {
     /// A running node, which sends the snapshot over its admin socket.
-    Running(Admin),
+    Running(AdminClient),
     /// The store of a node that does not run.
     Stopped(Box<StoppedMember>, Lock),
     /// The intact keys of a damaged member.
-    Salvaged(Box<Salvaged>, Lock),
+    Salvaged(Box<SalvagedStore>, Lock),
 }
 
 impl Source {
-    fn find(place: &Place) -> Result<Source, Failure> {
+    fn find(place: &DataDirectory) -> Result<Source, Failure> {
         let data_dir = &place.paths.data_dir;
         let is_running = Lock::check_free(data_dir).is_err();
         match (&place.contents, is_running) {
-            (Contents::Empty | Contents::ForeignFiles(_), _) => Err(no_cluster(data_dir).into()),
-            (Contents::Node(_), true) => Ok(Source::Running(Admin::of(data_dir))),
-            (Contents::EtcdStore, true) => {
+            (DataDirContents::Empty | DataDirContents::ForeignFiles(_), _) => {
+                Err(no_cluster(data_dir).into())
+            }
+            (DataDirContents::Node(_), true) => Ok(Source::Running(AdminClient::of(data_dir))),
+            (DataDirContents::EtcdStore, true) => {
                 let what = format!("the store in {} is in use by kat-agent etcd", quoted(data_dir));
                 let fix = "replace --data-dir by --endpoints URL; in a pod, give neither";
                 Err(Kind::LOCKED.report(what, fix).into())
             }
-            (Contents::Node(_) | Contents::EtcdStore, false) => {
+            (DataDirContents::Node(_) | DataDirContents::EtcdStore, false) => {
                 // Nothing is written to the data directory, whose disk may be full. The shared lock
                 // makes a starting node wait, because it would change the files.
                 let lock = Lock::share(data_dir)?;
                 let options = replica_options(&place.config, data_dir);
-                let is_node = matches!(place.contents, Contents::Node(_));
+                let is_node = matches!(place.contents, DataDirContents::Node(_));
                 let advise = |report| if is_node { with_repair(report, data_dir) } else { report };
                 tokio::task::block_in_place(|| match StoppedMember::open(data_dir, &options) {
                     Ok(member) => Ok(Source::Stopped(Box::new(member), lock)),
-                    Err(refusal) => match Salvaged::open(data_dir, &options.store, refusal) {
+                    Err(refusal) => match SalvagedStore::open(data_dir, &options.store, refusal) {
                         Ok(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
                         Err(refusal) => Err(advise(refusal).into()),
                     },
@@ -299,13 +306,18 @@ impl Source {
         };
         // The node measures its store first, which takes longer the larger it is.
         let response = tokio::select! {
-            response = admin.open(Method::GET, PATH, Vec::new(), Duration::MAX) => response?,
+            response = admin.open(Method::GET, SNAPSHOT_ROUTE, Vec::new(), Duration::MAX) => {
+                response?
+            }
             () = progress.stopped() => return Err(interrupted().into()),
         };
-        let size = response.headers().get(SIZE).and_then(|size| size.to_str().ok()?.parse().ok());
+        let size = response
+            .headers()
+            .get(SNAPSHOT_SIZE_HEADER)
+            .and_then(|size| size.to_str().ok()?.parse().ok());
         let size: u64 = size.ok_or_else(|| cut_off("the node did not send the snapshot size"))?;
         let mut pieces = Body::new(response.into_body()).into_data_stream();
-        let (mut out, mut received) = (Hashing::begin(out, size, progress), 0);
+        let (mut out, mut received) = (HashingWriter::begin(out, size, progress), 0);
         loop {
             let piece = tokio::select! {
                 piece = pieces.next() => piece,

@@ -5,12 +5,12 @@
 use std::io;
 use std::path::Path;
 
-use super::snapshot_restore::{RestoreOptions, SPACE_BYTES};
-use crate::backup::check::{Hash, check};
-use crate::backup::input::Input;
-use crate::backup::partial::{Partial, cannot_write};
+use super::snapshot_restore::{RESTORE_OVERHEAD_BYTES, RestoreOptions};
+use crate::backup::check::{HashPolicy, check};
+use crate::backup::input::SnapshotInput;
+use crate::backup::partial::{PartialFile, cannot_write};
 use crate::backup::progress::Progress;
-use crate::space::measure;
+use crate::space::total_and_free_bytes;
 use kat_core::engine::pinned;
 use kat_proto::paths::with_suffix;
 use kat_proto::units::size;
@@ -27,13 +27,13 @@ pub fn upload_snapshot(
     path: &Path,
     progress: &Progress,
 ) -> Result<i64, Report> {
-    let Input { file, .. } = Input::open(&options.file, path, progress)?;
-    let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
+    let SnapshotInput { file, .. } = SnapshotInput::open(&options.file, path, progress)?;
+    let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
     let revision = check(&options.file, &file, hash, progress, &mut |_| {})?.revision;
     let write = || {
         progress.begin("Saving", file.metadata()?.len());
         path.parent().map_or(Ok(()), pinned::create_dir_all)?;
-        let partial = Partial::create(with_suffix(path, ".part"))?;
+        let partial = PartialFile::create(with_suffix(path, ".part"))?;
         io::copy(&mut progress.reader(&file), &mut partial.file())?;
         partial.file().sync_all()?;
         partial.publish(path)
@@ -48,8 +48,10 @@ pub fn upload_snapshot(
 /// Refuses a snapshot that does not fit twice on the volume: the restored store needs as much
 /// again.
 fn check_space(path: &Path, bytes: u64) -> Result<(), Report> {
-    let (needed, space) =
-        (2 * bytes + SPACE_BYTES, path.ancestors().find_map(|it| measure(it).ok()));
+    let (needed, space) = (
+        2 * bytes + RESTORE_OVERHEAD_BYTES,
+        path.ancestors().find_map(|it| total_and_free_bytes(it).ok()),
+    );
     let Some((_, free)) = space.filter(|(_, free)| *free < needed) else { return Ok(()) };
     let fix =
         "nothing was changed: grow the claims, or install again with a larger persistence.size";

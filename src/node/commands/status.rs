@@ -13,15 +13,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::admin::Admin;
+use crate::admin::AdminClient;
 use crate::context::facts::ClusterStatus;
-use crate::context::facts::Position;
+use crate::context::facts::LogPosition;
 use crate::data_dir::lineage::check_not_replaced;
 use crate::data_dir::place::last_written;
-use crate::data_dir::place::{self, Place};
+use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::refusals::{check_state, joining, refused, with_repair, without_vote};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{Record, State};
+use crate::data_dir::state_file::{NodeRecord, State};
 use crate::options::replica_options;
 use crate::ports::Ports;
 use crate::status::voters::UNLESS_REPLACED;
@@ -37,7 +37,7 @@ use kat_server::member::{Lock, MEMBER, StoppedMember};
 const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
 
 /// The minimum free disk space, in bytes, with which the storage engine can start.
-const SPACE_MIN: u64 = 4 << 20;
+const FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// The state of a node, and of its cluster if it runs.
 #[derive(Clone, Debug, Serialize)]
@@ -64,40 +64,40 @@ pub struct StoppedStatus {
     /// What keeps the node from starting, if something does.
     pub cause: Option<Report>,
     /// The log position and revision of the node's store, if the store can be read.
-    pub store: Option<Position>,
+    pub store: Option<LogPosition>,
     /// The command that starts the node.
     pub next: String,
     /// A warning about when the node must not be started; `None` if it is the only member.
     pub warning: Option<String>,
 }
 
-impl Position {
+impl LogPosition {
     /// Creates a position from the last raft log entry, the revision and the time of the last
     /// write.
     pub(crate) fn new(
         (index, term): (LogIndex, Term),
         revision: i64,
         written: Option<SystemTime>,
-    ) -> Position {
+    ) -> LogPosition {
         let last_write = written.and_then(|time| time.try_into().ok());
-        Position { term: term.0, index: index.0, revision, last_write }
+        LogPosition { term: term.0, index: index.0, revision, last_write }
     }
 
     /// Returns the position of a stopped member.
-    pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> Position {
-        Position::new(member.last, member.reader.revision(), written)
+    pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> LogPosition {
+        LogPosition::new(member.last, member.reader.revision(), written)
     }
 
     /// Returns the term and index for comparisons: the position with the higher pair has newer
     /// data.
-    pub(crate) fn age(&self) -> (u64, u64) {
+    pub(crate) fn recency(&self) -> (u64, u64) {
         (self.term, self.index)
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Position { term, index, revision, last_write } = self;
+        let LogPosition { term, index, revision, last_write } = self;
         write!(f, "term {term}, index {index}, revision {revision}, last write ")?;
         match last_write {
             Some(time) => write!(f, "{time:.0}"),
@@ -123,7 +123,7 @@ pub async fn verdict<T: DeserializeOwned>(
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
     let record = place.contents.node(data_dir)?;
-    let admin = Admin::of(data_dir);
+    let admin = AdminClient::of(data_dir);
     let repair = match timeout(ANSWER_WITHIN, admin.get("/status")).await {
         Ok(Ok(verdict)) => return Ok(Ok(verdict)),
         Ok(Err(Failure::Other(report))) if report.is(Kind::REPAIR_DUE) => Some(*report),
@@ -135,7 +135,11 @@ pub async fn verdict<T: DeserializeOwned>(
     Ok(Err(Box::new(StoppedStatus { cause: repair.or(status.cause), ..status })))
 }
 
-async fn examine(place: &Place, record: &Record, next: String) -> Result<StoppedStatus, Failure> {
+async fn examine(
+    place: &DataDirectory,
+    record: &NodeRecord,
+    next: String,
+) -> Result<StoppedStatus, Failure> {
     let data_dir = &place.paths.data_dir;
     check_state(record, data_dir)?;
     let mut status = StoppedStatus {
@@ -169,7 +173,7 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
     if joins && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty()) {
         return Err(joining(data_dir).into());
     }
-    status.store = opened.as_ref().ok().map(|member| Position::of(member, written));
+    status.store = opened.as_ref().ok().map(|member| LogPosition::of(member, written));
     let of_disk = check_not_replaced(data_dir)
         .err()
         .or_else(|| unwritable(data_dir))
@@ -196,7 +200,7 @@ fn unwritable(data_dir: &Path) -> Option<Report> {
 /// Returns the error for a data directory on a full disk; `None` if there is enough space.
 fn full(data_dir: &Path) -> Option<Report> {
     let free = free_bytes(data_dir);
-    (free < SPACE_MIN).then(|| {
+    (free < FREE_BYTES_MIN).then(|| {
         let what = format!("the disk of {} is full: {} are free", data_dir.display(), size(free));
         Kind::NO_SPACE.report(what, "free space on that file system; nothing was overwritten")
     })

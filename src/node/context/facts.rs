@@ -48,7 +48,7 @@ pub struct ClusterStatus {
 /// the newer data; with equal terms, the one with the higher index (raft paper §5.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Position {
+pub struct LogPosition {
     /// The term of the last entry of the raft log.
     pub term: u64,
     /// The index of the last entry of the raft log.

@@ -1,4 +1,5 @@
-//! [`Location`]: the current address of a running node, and whether its peers can reach it there.
+//! [`NodeAddress`]: the current address of a running node, and whether its peers can reach it
+//! there.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use kat_server::config::Config;
 const UNREACHED_AFTER: Duration = Duration::from_secs(5);
 
 /// The current network address of a running node, and whether its peers can reach it there.
-pub(crate) struct Location {
+pub(crate) struct NodeAddress {
     config: watch::Sender<Arc<Config>>,
     lost: Mutex<Option<IpAddr>>,
     unreached_since: Mutex<Option<Instant>>,
 }
 
-impl Location {
+impl NodeAddress {
     /// Creates the location from the node's configuration at startup.
-    pub(crate) fn new(config: &Config) -> Location {
-        Location {
+    pub(crate) fn new(config: &Config) -> NodeAddress {
+        NodeAddress {
             config: watch::Sender::new(Arc::new(config.clone())),
             lost: Mutex::default(),
             unreached_since: Mutex::default(),
@@ -46,7 +47,7 @@ impl Location {
     }
 
     /// Returns the peer listener's IP address if this machine no longer has that address.
-    pub(crate) fn lost(&self) -> Option<IpAddr> {
+    pub(crate) fn lost_address(&self) -> Option<IpAddr> {
         *self.lost.lock()
     }
 

@@ -1,4 +1,4 @@
-//! [`Memory`]: caches the latest results of a node's periodic tasks, for its status.
+//! [`FindingsCache`]: caches the latest results of a node's periodic tasks, for its status.
 //!
 //! Other members request these results on the thread that carries raft messages, and that thread
 //! must not wait for a disk that hangs.
@@ -14,7 +14,7 @@ use kat_wire::api::{ClientCertificate, Gauge};
 
 /// The advice for a node that saves its backups elsewhere, because another data directory has
 /// claimed `backupPath`.
-pub(crate) const TAKE_OVER: &str =
+pub(crate) const CLAIM_BACKUP_PATH_HINT: &str =
     "if this node replaces that one, delete that one, and the hidden .owner files in backupPath";
 
 /// The latest results of a node's periodic tasks, for its status and metrics.
@@ -45,20 +45,20 @@ pub(crate) struct Findings {
 }
 
 /// A running node's start time, and the cached results of its periodic tasks.
-pub(crate) struct Memory {
+pub(crate) struct FindingsCache {
     started: Instant,
     findings: Mutex<Findings>,
 }
 
-impl Default for Memory {
-    fn default() -> Memory {
-        Memory { started: Instant::now(), findings: Mutex::default() }
+impl Default for FindingsCache {
+    fn default() -> FindingsCache {
+        FindingsCache { started: Instant::now(), findings: Mutex::default() }
     }
 }
 
-impl Memory {
+impl FindingsCache {
     /// Updates the cached results of the periodic tasks.
-    pub(crate) fn note(&self, change: impl FnOnce(&mut Findings)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Findings)) {
         change(&mut self.findings.lock());
     }
 

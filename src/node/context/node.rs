@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::location::Location;
+use super::location::NodeAddress;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{Contents, Record, inspect};
-use crate::pki::Access;
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, inspect};
+use crate::pki::CertificateState;
 use kat_core::replica::Replica;
 use kat_server::config::Config;
 use kat_server::errors::{Kind, Report};
@@ -19,7 +19,7 @@ pub(crate) struct NodeContext {
     /// The configuration with which the node started.
     pub(crate) config: Arc<Config>,
     /// The node's address, which may change while it runs.
-    pub(crate) location: Arc<Location>,
+    pub(crate) location: Arc<NodeAddress>,
     pub(crate) paths: Arc<Paths>,
     pub(crate) replica: Replica,
     pub(crate) api: Api,
@@ -31,19 +31,21 @@ pub(crate) struct NodeContext {
     /// The agent's client of its own store, to which users and roles do not apply.
     pub(crate) state: Arc<EtcdStore>,
     /// The issued and revoked certificates.
-    pub(crate) access: Arc<Access>,
+    pub(crate) access: Arc<CertificateState>,
     /// The cached results of the node's periodic tasks.
-    pub(crate) memory: Arc<super::memory::Memory>,
+    pub(crate) memory: Arc<super::memory::FindingsCache>,
     /// Collects the status of this member and of the other members.
     pub(crate) observer: Arc<Observer>,
 }
 
 impl NodeContext {
     /// Reads `kat-state.json` as it is now.
-    pub(crate) fn record(&self) -> Result<Record, Report> {
+    pub(crate) fn record(&self) -> Result<NodeRecord, Report> {
         match inspect(&self.paths.data_dir)? {
-            Contents::Node(record) => Ok(*record),
-            Contents::Empty | Contents::EtcdStore | Contents::ForeignFiles(_) => {
+            DataDirContents::Node(record) => Ok(*record),
+            DataDirContents::Empty
+            | DataDirContents::EtcdStore
+            | DataDirContents::ForeignFiles(_) => {
                 let what = format!("{} has lost its kat-state.json", self.paths.data_dir.display());
                 let fix = "restart the node, which writes the file again";
                 Err(Kind::BAD_RECORD.report(what, fix))

@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// The maximum number of events in a response.
 const EVENTS_MAX: usize = 200;
 /// The maximum number of characters in the preview of a value.
-const PREVIEW_MAX: usize = 120;
+const PREVIEW_CHARS_MAX: usize = 120;
 
 /// The events since the previous request, the oldest first.
 #[derive(Debug, Serialize)]
@@ -81,12 +81,12 @@ fn preview(value: &[u8]) -> String {
         return object.to_string();
     }
     // A character has at most four bytes.
-    let begin = &value[..value.len().min(4 * PREVIEW_MAX)];
+    let begin = &value[..value.len().min(4 * PREVIEW_CHARS_MAX)];
     let text = text(match std::str::from_utf8(begin) {
         Err(why) if why.error_len().is_none() => &begin[..why.valid_up_to()],
         _ => begin,
     });
-    text.chars().take(PREVIEW_MAX).collect()
+    text.chars().take(PREVIEW_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn a_preview_is_short_and_ends_between_characters() {
         assert_eq!(preview(b"a\nb"), "a\\nb");
-        assert_eq!(preview("€".repeat(1000).as_bytes()), "€".repeat(PREVIEW_MAX));
-        assert_eq!(preview(&[0xff; 1000]).chars().count(), PREVIEW_MAX);
+        assert_eq!(preview("€".repeat(1000).as_bytes()), "€".repeat(PREVIEW_CHARS_MAX));
+        assert_eq!(preview(&[0xff; 1000]).chars().count(), PREVIEW_CHARS_MAX);
     }
 }

@@ -16,11 +16,11 @@ use kat_server::log::printable;
 /// The maximum number of keys and folders in a response.
 const ENTRIES_MAX: usize = 200;
 /// The maximum length of an entry's name, in bytes. A longer name is split into folders.
-const PART_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 256;
 /// How many slices of up to 1024 keys one request may scan. Most scanned keys that a response does
 /// not show are deleted but not compacted yet. If a client writes at that moment, the store also
 /// scans all keys of a range to count them, which may happen a few times with millions of keys.
-const LOOKS_MAX: usize = 8192;
+const SCAN_SLICES_MAX: usize = 8192;
 
 /// The key prefix of the join tokens, which the status page never shows.
 const TOKENS: &[u8] = b"/kat/join/";
@@ -52,7 +52,7 @@ pub(super) struct Entry {
 pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<Listing, Rejection> {
     let looks = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&looks);
-    let may_go_on = move || counted.fetch_add(1, Ordering::Relaxed) < LOOKS_MAX;
+    let may_go_on = move || counted.fetch_add(1, Ordering::Relaxed) < SCAN_SLICES_MAX;
     let reader = reader.paced(Arc::new(may_go_on));
     let end = end_of(prefix);
     let mut listing =
@@ -67,7 +67,7 @@ pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<List
             ..RangeRequest::default()
         };
         let found = reader.range(&request)?.kvs.pop();
-        if looks.load(Ordering::Relaxed) > LOOKS_MAX {
+        if looks.load(Ordering::Relaxed) > SCAN_SLICES_MAX {
             listing.is_cut = true;
             return Ok(listing);
         }
@@ -97,7 +97,11 @@ fn first_part(name: &[u8]) -> (&[u8], bool) {
     let start = name.iter().position(|byte| *byte != b'/').unwrap_or(name.len());
     let end = name[start..].iter().position(|byte| *byte == b'/').map(|at| start + at + 1);
     let part = &name[..end.unwrap_or(name.len())];
-    if part.len() > PART_MAX { (&part[..PART_MAX], true) } else { (part, end.is_some()) }
+    if part.len() > NAME_BYTES_MAX {
+        (&part[..NAME_BYTES_MAX], true)
+    } else {
+        (part, end.is_some())
+    }
 }
 
 fn count(reader: &Reader, prefix: &Bytes) -> Result<i64, Rejection> {
@@ -140,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_name_is_split_behind_its_first_slash() {
-        let long = "x".repeat(PART_MAX + 1);
+        let long = "x".repeat(NAME_BYTES_MAX + 1);
         for (name, part, is_folder) in [
             ("/registry/pods/a", "/registry/", true),
             ("pods/a", "pods/", true),
@@ -148,7 +152,7 @@ mod tests {
             ("", "", false),
             ("//", "//", false),
             ("//a/b", "//a/", true),
-            (long.as_str(), &long[..PART_MAX], true),
+            (long.as_str(), &long[..NAME_BYTES_MAX], true),
         ] {
             assert_eq!(first_part(name.as_bytes()), (part.as_bytes(), is_folder), "{name}");
         }

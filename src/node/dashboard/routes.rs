@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::responses::{Query, files, malformed, protect, refuse, respond};
 use super::{events, keys, tables, value};
-use crate::admin::{Admin, Target};
+use crate::admin::{AdminClient, QueryTarget};
 use crate::context::node::NodeContext;
 use crate::status;
 use kat_core::store::{Reader, Rejection};
@@ -30,7 +30,7 @@ static READS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the routes of a node's status page, and of the data that its scripts read.
 pub(crate) fn routes(local: &NodeContext) -> Router {
-    let target = Target::Node(Admin::of(&local.paths.data_dir));
+    let target = QueryTarget::Node(AdminClient::of(&local.paths.data_dir));
     let guard = middleware::from_fn_with_state(local.clone(), guard);
     Router::new()
         .route("/page/samples", get(samples))
@@ -40,8 +40,8 @@ pub(crate) fn routes(local: &NodeContext) -> Router {
         .merge(status::public_routes())
         .with_state(local.clone())
         .merge(files(true))
-        .merge(tables::of_charts(target.clone()))
-        .merge(tables::with_names(target).route_layer(guard))
+        .merge(tables::chart_router(target.clone()))
+        .merge(tables::table_router(target).route_layer(guard))
         .layer(middleware::from_fn(protect))
 }
 

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::responses::{Query, failed, files, protect, refuse, respond};
 use super::tables;
-use crate::admin::Target;
+use crate::admin::QueryTarget;
 use crate::status::{Verdict, at_endpoints};
 use kat_core::tasks::spawn_blocking;
 use kat_server::errors::{Failure, Kind, Report};
@@ -31,13 +31,13 @@ const WITHOUT_SECRET: &str = "This page needs the whole address that the command
 
 /// A callback that adds endpoints and credentials to the etcdctl commands in a status. It may
 /// block.
-type Direct = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
+type FixRewriter = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
 
 /// Serves the status page until `stop` is cancelled. It starts once the cluster has responded, and
 /// passes the page's URL to `on_ready`.
 pub async fn serve(
-    target: Target,
-    direct: Direct,
+    target: QueryTarget,
+    direct: FixRewriter,
     address: SocketAddr,
     stop: CancellationToken,
     on_ready: impl FnOnce(&str),
@@ -57,8 +57,8 @@ pub async fn serve(
     let Some(first) = stop.run_until_cancelled(verdict(&target)).await else { return Ok(()) };
     first?;
     let is_privileged = match &target {
-        Target::Node(_) => true,
-        Target::Remote(remote) => {
+        QueryTarget::Node(_) => true,
+        QueryTarget::Remote(remote) => {
             remote.has_credentials || remote.connections.iter().any(|it| it.url.starts_with("unix"))
         }
     };
@@ -69,16 +69,16 @@ pub async fn serve(
     Ok(())
 }
 
-fn routes(target: Target, direct: Direct, secret: Option<String>) -> Router {
+fn routes(target: QueryTarget, direct: FixRewriter, secret: Option<String>) -> Router {
     Router::new()
         .route("/status", get(status))
         .with_state((target.clone(), direct))
-        .merge(tables::of_charts(target.clone()))
-        .merge(tables::with_names(target))
+        .merge(tables::chart_router(target.clone()))
+        .merge(tables::table_router(target))
         .route_layer(middleware::from_fn_with_state(secret, guard))
         .merge(files(false))
         .layer(middleware::from_fn(protect))
-        .layer(middleware::from_fn(admit))
+        .layer(middleware::from_fn(check_host))
 }
 
 async fn guard(State(secret): State<Option<String>>, request: Request, next: Next) -> Response {
@@ -90,14 +90,14 @@ async fn guard(State(secret): State<Option<String>>, request: Request, next: Nex
     }
 }
 
-async fn verdict(target: &Target) -> Result<Verdict, Failure> {
+async fn verdict(target: &QueryTarget) -> Result<Verdict, Failure> {
     match target {
-        Target::Node(admin) => admin.get("/status").await,
-        Target::Remote(remote) => Ok(Box::pin(at_endpoints(remote)).await?),
+        QueryTarget::Node(admin) => admin.get("/status").await,
+        QueryTarget::Remote(remote) => Ok(Box::pin(at_endpoints(remote)).await?),
     }
 }
 
-async fn status(State((target, direct)): State<(Target, Direct)>) -> Response {
+async fn status(State((target, direct)): State<(QueryTarget, FixRewriter)>) -> Response {
     let mut verdict = match verdict(&target).await {
         Ok(verdict) => verdict,
         Err(failure) => return failed(&failure),
@@ -111,7 +111,7 @@ async fn status(State((target, direct)): State<(Target, Direct)>) -> Response {
 
 /// Middleware that refuses any `Host` but localhost or a loopback address, to prevent DNS
 /// rebinding.
-async fn admit(request: Request, next: Next) -> Response {
+async fn check_host(request: Request, next: Next) -> Response {
     let is_served = match request.headers().get_all(HOST).iter().collect::<Vec<_>>()[..] {
         [host] => host.to_str().is_ok_and(is_local),
         _ => false,

@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 
 use super::keys::is_hidden;
 use super::responses::{Query, failed, malformed, respond};
-use crate::admin::Target;
-use kat_server::member::status::Asked;
+use crate::admin::QueryTarget;
+use kat_server::member::status::PingResponse;
 
 /// The timeout for a member's chart samples. `TABLE_WITHIN` is the timeout for a table.
 const SAMPLES_WITHIN: Duration = Duration::from_secs(2);
@@ -22,13 +22,13 @@ const TABLE_WITHIN: Duration = Duration::from_secs(12);
 const ROWS_MAX: usize = 15;
 
 /// Returns the route for the charts, which gets all members' samples through `target`.
-pub(super) fn of_charts(target: Target) -> Router {
+pub(super) fn chart_router(target: QueryTarget) -> Router {
     Router::new().route("/page/members", get(samples)).with_state(target)
 }
 
 /// Returns the routes of the tables. The tables name keys and clients, so the caller must guard
 /// them.
-pub(super) fn with_names(target: Target) -> Router {
+pub(super) fn table_router(target: QueryTarget) -> Router {
     Router::new()
         .route("/page/du", get(usage))
         .route("/page/top", get(load))
@@ -36,7 +36,7 @@ pub(super) fn with_names(target: Target) -> Router {
         .with_state(target)
 }
 
-async fn samples(State(target): State<Target>, uri: Uri) -> Response {
+async fn samples(State(target): State<QueryTarget>, uri: Uri) -> Response {
     let seconds = Query::of(&uri).number("seconds").and_then(|it| u32::try_from(it).ok());
     let Some(seconds) = seconds else { return malformed() };
     match target.ask_all::<_, Value>("samples", &seconds, SAMPLES_WITHIN).await {
@@ -45,19 +45,19 @@ async fn samples(State(target): State<Target>, uri: Uri) -> Response {
     }
 }
 
-async fn usage(State(target): State<Target>, uri: Uri) -> Response {
+async fn usage(State(target): State<QueryTarget>, uri: Uri) -> Response {
     let prefix = Query::of(&uri).bytes("prefix").and_then(|it| String::from_utf8(it.into()).ok());
     let Some(prefix) = prefix else { return malformed() };
     read(&target, "du", json!({ "prefix": prefix, "limit": ROWS_MAX })).await
 }
 
-async fn load(State(target): State<Target>, uri: Uri) -> Response {
+async fn load(State(target): State<QueryTarget>, uri: Uri) -> Response {
     let is_known = |by: &&str| ["prefix", "client", "key", "watch"].contains(by);
     let Some(by) = Query::of(&uri).text("by").filter(is_known) else { return malformed() };
     read(&target, "top", json!({ "by": by, "limit": ROWS_MAX })).await
 }
 
-async fn history(State(target): State<Target>, uri: Uri) -> Response {
+async fn history(State(target): State<QueryTarget>, uri: Uri) -> Response {
     let prefix = Query::of(&uri).bytes("prefix").and_then(|it| String::from_utf8(it.into()).ok());
     let Some(prefix) = prefix else { return malformed() };
     let arguments = json!({ "key": prefix, "prefix": true, "limit": 2 * ROWS_MAX });
@@ -71,14 +71,14 @@ async fn history(State(target): State<Target>, uri: Uri) -> Response {
     }
 }
 
-async fn read(target: &Target, name: &str, arguments: Value) -> Response {
+async fn read(target: &QueryTarget, name: &str, arguments: Value) -> Response {
     match target.ask_named(name, &arguments, TABLE_WITHIN).await {
         Ok((table, asked)) => show(table, &asked),
         Err(failure) => failed(&failure),
     }
 }
 
-fn show(mut table: Map<String, Value>, asked: &Asked) -> Response {
+fn show(mut table: Map<String, Value>, asked: &PingResponse) -> Response {
     table.insert("asked".to_owned(), json!(asked.to_string()));
     respond(StatusCode::OK, &without_tokens(table.into()))
 }

@@ -11,7 +11,7 @@ use kat_core::store::{Reader, Rejection};
 use kat_proto::etcdserverpb::RangeRequest;
 
 /// The maximum number of bytes of a value that the status page shows.
-const VALUE_MAX: usize = 256 << 10;
+const VALUE_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of a key's versions that are listed. The newest are chosen.
 const VERSIONS_MAX: usize = 100;
 
@@ -38,7 +38,7 @@ struct Value {
     lease: String,
     /// The length of the whole value, in bytes.
     size: usize,
-    /// The first `VALUE_MAX` bytes of the value, in base64.
+    /// The first `VALUE_BYTES_MAX` bytes of the value, in base64.
     bytes: String,
     object: Option<Object>,
 }
@@ -74,7 +74,7 @@ pub(super) fn read(reader: &Reader, key: &Bytes, revision: i64) -> Result<Key, R
             version: kv.version,
             lease: if kv.lease == 0 { String::new() } else { format!("{:x}", kv.lease) },
             size: kv.value.len(),
-            bytes: BASE64_STANDARD.encode(&kv.value[..kv.value.len().min(VALUE_MAX)]),
+            bytes: BASE64_STANDARD.encode(&kv.value[..kv.value.len().min(VALUE_BYTES_MAX)]),
             object: Object::read(&kv.value),
         }),
         versions: versions.map(|(at, deleted)| Version { revision: at.0, deleted }).collect(),

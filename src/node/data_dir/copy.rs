@@ -8,32 +8,32 @@ use serde::{Deserialize, Serialize};
 
 use super::paths::Paths;
 use super::refusals::not_replaced;
-use super::remember::recall;
-use super::state_file::{Contents, Record, State, inspect};
-use crate::pki::{Pki, Saved};
+use super::remember::with_node_record;
+use super::state_file::{DataDirContents, NodeRecord, State, inspect};
+use crate::pki::{AccessFile, Pki};
 use kat_core::replica::Replica;
 use kat_server::config::{Inputs, Purpose, Repair, load};
 use kat_server::errors::Report;
 use kat_server::member::repair::write_peers;
 use kat_server::member::{Lock, make_private};
-use kat_upkeep::repair::Known;
+use kat_upkeep::repair::KnownPeers;
 use kat_upkeep::succession::predecessors;
 
 #[derive(Serialize, Deserialize)]
 struct NodeCopy {
-    record: Record,
-    peers: Known,
+    record: NodeRecord,
+    peers: KnownPeers,
     /// The ids of the members that this one has replaced.
     predecessors: Vec<String>,
 }
 
 /// Updates the copy of the node record in `saved`. A sole member or a joining node keeps no copy.
-pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
-    let peers = Known::of(replica);
+pub(crate) fn update(saved: &mut AccessFile, record: NodeRecord, replica: &Replica) {
+    let peers = KnownPeers::of(replica);
     let is_member = matches!(record.state, State::Initialised | State::Joined);
     let is_needed = is_member && replica.reader().members().len() > 1;
     // Omit the election key, or every election would rewrite the file.
-    let record = Record { election_key: None, ..record };
+    let record = NodeRecord { election_key: None, ..record };
     let (own, removed) = (replica.identity().member, replica.reader().removed_members());
     let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
     let copy = NodeCopy { record, peers, predecessors };
@@ -43,14 +43,15 @@ pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
 /// Restores the node record and the peer list into an empty data directory, if the node may replace
 /// its own member. If it may not, returns the error to report for a start without a token.
 pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, Report> {
-    let is_empty = || matches!(inspect(&paths.data_dir), Ok(Contents::Empty));
+    let is_empty = || matches!(inspect(&paths.data_dir), Ok(DataDirContents::Empty));
     let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {
         return Ok(None);
     };
     // As at a start, the newest configuration counts if it is valid.
     let configs = record.newer_config.iter().chain([&record.cluster_config]);
     let config = configs.cloned().find_map(|cluster_config| {
-        let recalled = recall(inputs.clone(), &Record { cluster_config, ..record.clone() });
+        let recalled =
+            with_node_record(inputs.clone(), &NodeRecord { cluster_config, ..record.clone() });
         load(&Inputs { purpose: Purpose::Look, ..recalled }).ok()
     });
     let refusal = |why| Ok(Some(not_replaced(&record, &paths.data_dir).because(why)));
@@ -68,10 +69,10 @@ pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, 
 }
 
 /// Returns whether `pki/` now belongs to a member that has replaced the member of `record`.
-pub(crate) fn is_of_other(paths: &Paths, record: &Record) -> bool {
+pub(crate) fn pki_belongs_to_successor(paths: &Paths, record: &NodeRecord) -> bool {
     read(paths).is_some_and(|copy| copy.predecessors.contains(&record.member_id))
 }
 
 fn read(paths: &Paths) -> Option<NodeCopy> {
-    serde_json::from_value(Saved::read(&paths.pki_dir).ok()?.node?).ok()
+    serde_json::from_value(AccessFile::read(&paths.pki_dir).ok()?.node?).ok()
 }

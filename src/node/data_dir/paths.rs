@@ -13,13 +13,14 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::mounts::absent_mount;
-use kat_server::config::{Config, Invalid, Kind, Problem, Purpose, Spec, are_nested};
+use kat_server::config::{Config, InvalidConfig, Problem, ProblemKind, Purpose, Spec, are_nested};
 use kat_server::errors::{Failure, disk};
 use kat_server::member::{NODE_RECORD, PKI, SOCKET};
 use kat_server::process::is_of_service;
 
 /// The fix that is suggested to a user who may not use the system's directories.
-const BE_ROOT: &str = "run the same command as root, or give the --data-dir of a node of your own";
+const RUN_AS_ROOT_HINT: &str =
+    "run the same command as root, or give the --data-dir of a node of your own";
 
 /// The paths of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +55,7 @@ struct Defaults {
 }
 
 /// The configured paths. Those that are `None` get their default.
-struct Configured<'a> {
+struct ConfiguredPaths<'a> {
     data_dir: Option<&'a Path>,
     backup_path: Option<&'a Path>,
     pki_dir: Option<&'a Path>,
@@ -76,9 +77,9 @@ pub fn choose(
     config: &Config,
     purpose: Purpose,
     environment: &BTreeMap<String, String>,
-) -> Result<Paths, Invalid> {
+) -> Result<Paths, InvalidConfig> {
     let spec = &config.spec;
-    let configured = Configured {
+    let configured = ConfiguredPaths {
         data_dir: spec.data_dir.as_deref(),
         backup_path: spec.backup_path.as_deref(),
         pki_dir: spec.pki_dir.as_deref(),
@@ -102,7 +103,9 @@ pub fn choose(
     {
         let what =
             format!("the node of this machine is a service in {}", system.data_dir.display());
-        return Err(Problem::new(Kind::PATH, what, BE_ROOT).because(why.as_str()).into());
+        return Err(Problem::new(ProblemKind::PATH, what, RUN_AS_ROOT_HINT)
+            .because(why.as_str())
+            .into());
     }
     let paths = match (reason, own) {
         (None, _) => configured.complete(system, None),
@@ -110,7 +113,7 @@ pub fn choose(
         (Some(reason), None) => {
             let what = "no usable data directory";
             let fix = "set HOME or XDG_DATA_HOME, or give --data-dir and the other paths";
-            return Err(Problem::new(Kind::PATH, what, fix).because(reason).into());
+            return Err(Problem::new(ProblemKind::PATH, what, fix).because(reason).into());
         }
     };
     if are_nested(&paths.data_dir, &paths.backup_path) {
@@ -118,7 +121,7 @@ pub fn choose(
         let what = format!("dataDir {data} and backupPath {backups} are nested");
         let fix = "set both, to separate directories";
         let why = "backups must outlive the store";
-        return Err(Problem::new(Kind::CONFLICT, what, fix).because(why).into());
+        return Err(Problem::new(ProblemKind::CONFLICT, what, fix).because(why).into());
     }
     Ok(paths)
 }
@@ -179,7 +182,7 @@ fn not_created(path: &Path, why: &io::Error) -> Failure {
     }
     let what = format!("cannot create the directory {}", path.display());
     let fix = "create it for this user, or give another path";
-    Invalid::from(Problem::new(Kind::PATH, what, fix).because(why.to_string())).into()
+    InvalidConfig::from(Problem::new(ProblemKind::PATH, what, fix).because(why.to_string())).into()
 }
 
 impl Defaults {
@@ -229,7 +232,7 @@ impl Defaults {
     }
 }
 
-impl Configured<'_> {
+impl ConfiguredPaths<'_> {
     fn complete(self, defaults: Defaults, xdg_reason: Option<String>) -> Paths {
         let or = |path: Option<&Path>, default: PathBuf| path.map_or(default, Path::to_owned);
         let data_dir = or(self.data_dir, defaults.data_dir);
@@ -246,7 +249,7 @@ impl Configured<'_> {
     }
 
     /// Refuses configured paths that cannot be written.
-    fn refuse_unwritable(&self) -> Result<(), Invalid> {
+    fn refuse_unwritable(&self) -> Result<(), InvalidConfig> {
         let socket_dir = self.socket.as_deref().and_then(Path::parent);
         for (name, path) in [
             ("dataDir", self.data_dir),
@@ -258,7 +261,7 @@ impl Configured<'_> {
             if let Some((path, why)) = path.and_then(|path| Some((path, unwritable(path)?))) {
                 let what = format!("{name} {} cannot be written", path.display());
                 let fix = "make it writable for this user, or give another path";
-                return Err(Problem::new(Kind::PATH, what, fix).because(why).into());
+                return Err(Problem::new(ProblemKind::PATH, what, fix).because(why).into());
             }
         }
         Ok(())
@@ -282,7 +285,7 @@ impl Configured<'_> {
         &self,
         system: &Defaults,
         own: Option<&Defaults>,
-    ) -> Result<Option<String>, Invalid> {
+    ) -> Result<Option<String>, InvalidConfig> {
         if self.data_dir.is_some() {
             return Ok(self.unwritable_default(system));
         }
@@ -297,12 +300,14 @@ impl Configured<'_> {
         }
         if error.kind() == io::ErrorKind::PermissionDenied {
             let what = format!("{data_dir} belongs to another user");
-            return Err(Problem::new(Kind::FORBIDDEN, what, BE_ROOT).because(why).into());
+            return Err(Problem::new(ProblemKind::FORBIDDEN, what, RUN_AS_ROOT_HINT)
+                .because(why)
+                .into());
         }
         let own = own.map(|own| format!(" or {}", own.data_dir.display()));
         let what = format!("no cluster in {data_dir}{}", own.unwrap_or_default());
         let fix = "kat-agent init --config cluster.kat   makes a cluster";
-        Err(Problem::new(Kind::NOTHING, what, fix).because(why).into())
+        Err(Problem::new(ProblemKind::NOTHING, what, fix).because(why).into())
     }
 }
 

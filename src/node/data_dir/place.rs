@@ -1,30 +1,31 @@
-//! [`Place`]: the data directory that a command operates on, with its configuration and contents.
+//! [`DataDirectory`]: the data directory that a command operates on, with its configuration and
+//! contents.
 
 use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
 use super::paths::{Paths, choose};
-use super::remember::recall;
-use super::state_file::{Contents, inspect};
-use crate::admin::Admin;
+use super::remember::with_node_record;
+use super::state_file::{DataDirContents, inspect};
+use crate::admin::AdminClient;
 use kat_server::config::{Config, Inputs, Purpose, Spec, load};
 use kat_server::errors::Failure;
 
 /// A data directory, found as `kat-agent run` finds it.
-pub struct Place {
+pub struct DataDirectory {
     /// The configuration, including the stored values of the directory's node if there is one.
     pub config: Config,
     pub paths: Paths,
-    pub(crate) contents: Contents,
+    pub(crate) contents: DataDirContents,
 }
 
-impl Place {
+impl DataDirectory {
     /// Returns the admin socket client of the directory's node. Fails if the directory holds no
     /// node.
-    pub fn node(&self) -> Result<Admin, Failure> {
+    pub fn node(&self) -> Result<AdminClient, Failure> {
         self.contents.node(&self.paths.data_dir)?;
-        Ok(Admin::of(&self.paths.data_dir))
+        Ok(AdminClient::of(&self.paths.data_dir))
     }
 }
 
@@ -32,25 +33,25 @@ impl Place {
 ///
 /// # Errors
 /// The configuration is wrong, or the directory cannot be read.
-pub fn of(inputs: Inputs) -> Result<Place, Failure> {
+pub fn of(inputs: Inputs) -> Result<DataDirectory, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let paths = choose(&look, Purpose::Run, &inputs.environment)?;
     let contents = inspect(&paths.data_dir)?;
-    let Contents::Node(record) = &contents else {
-        return Ok(Place { config: look, paths, contents });
+    let DataDirContents::Node(record) = &contents else {
+        return Ok(DataDirectory { config: look, paths, contents });
     };
-    let mut inputs = Inputs { purpose: Purpose::Look, ..recall(inputs, record) };
+    let mut inputs = Inputs { purpose: Purpose::Look, ..with_node_record(inputs, record) };
     if Spec::from_cluster_json(&record.cluster_config).is_err() {
         // `run` also starts without an invalid configuration.
         inputs.stored = None;
     }
     let config = load(&inputs)?;
-    Ok(Place { paths: paths.of_node(&config.spec), config, contents })
+    Ok(DataDirectory { paths: paths.of_node(&config.spec), config, contents })
 }
 
 /// Returns the admin socket client for the data directory that `inputs` select.
-pub fn local_node(inputs: Inputs) -> Result<Admin, Failure> {
-    Ok(Admin::of(&of(inputs)?.paths.data_dir))
+pub fn local_node(inputs: Inputs) -> Result<AdminClient, Failure> {
+    Ok(AdminClient::of(&of(inputs)?.paths.data_dir))
 }
 
 /// Returns when a file below a directory was last written.

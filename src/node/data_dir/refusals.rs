@@ -4,13 +4,13 @@
 use std::path::Path;
 
 use super::paths::Paths;
-use super::state_file::{Record, State};
+use super::state_file::{NodeRecord, State};
 use kat_server::errors::{Kind, Report, quoted};
 use kat_server::member::{NODE_RECORD, RECORD_COPY, is_mount_point, member_exists};
 use kat_wire::api::Exclusion;
 
 /// Refuses a node that has no store, or may not use it.
-pub(crate) fn check_state(record: &Record, data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn check_state(record: &NodeRecord, data_dir: &Path) -> Result<(), Report> {
     match record.state {
         State::InitRequested | State::Initialised | State::Joined => Ok(()),
         // The cluster may need this node's vote already, and `join` would then find no quorum.
@@ -47,8 +47,8 @@ pub(crate) fn lost_data(paths: &Paths) -> Report {
 }
 
 /// Returns the error for an empty data directory whose node's keys still exist.
-pub(crate) fn not_replaced(record: &Record, data_dir: &Path) -> Report {
-    let Record { cluster_name, node_name, .. } = record;
+pub(crate) fn not_replaced(record: &NodeRecord, data_dir: &Path) -> Report {
+    let NodeRecord { cluster_name, node_name, .. } = record;
     let dir = data_dir.display();
     let what = format!("{dir} is empty, but it had {node_name} of cluster \"{cluster_name}\"");
     let fix = format!(
@@ -108,8 +108,8 @@ pub(crate) fn without_vote(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory whose node was removed from its cluster.
-pub(crate) fn removed(record: &Record, data_dir: &Path) -> Report {
-    let Record { cluster_name, node_name, .. } = record;
+pub(crate) fn removed(record: &NodeRecord, data_dir: &Path) -> Report {
+    let NodeRecord { cluster_name, node_name, .. } = record;
     let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
     let fix = format!(
         "to come back, {}\n\

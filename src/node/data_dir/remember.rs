@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf, absolute};
 
 use super::paths::choose;
 use super::place;
-use super::state_file::{Contents, Record, inspect};
+use super::state_file::{DataDirContents, NodeRecord, inspect};
 use crate::pki::Pki;
-use kat_server::config::{Inputs, Purpose, Stored, load};
+use kat_server::config::{Inputs, Purpose, StoredConfig, load};
 use kat_server::errors::Failure;
 use kat_server::process::start_command as start;
 
@@ -20,24 +20,27 @@ use kat_server::process::start_command as start;
 /// # Errors
 /// The configuration is wrong.
 pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
-    with_record(inputs, |record| Record { cluster_config: record.newest_config().into(), ..record })
+    with_record(inputs, |record| NodeRecord {
+        cluster_config: record.newest_config().into(),
+        ..record
+    })
 }
 
-fn with_record(inputs: Inputs, change: fn(Record) -> Record) -> Result<Inputs, Failure> {
+fn with_record(inputs: Inputs, change: fn(NodeRecord) -> NodeRecord) -> Result<Inputs, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let Ok(paths) = choose(&look, Purpose::Look, &inputs.environment) else {
         return Ok(inputs);
     };
-    let Ok(Contents::Node(record)) = inspect(&paths.data_dir) else {
+    let Ok(DataDirContents::Node(record)) = inspect(&paths.data_dir) else {
         return Ok(inputs);
     };
-    Ok(recall(inputs, &change(*record)))
+    Ok(with_node_record(inputs, &change(*record)))
 }
 
 /// Adds the values of a node record (`kat-state.json`) to the configuration inputs.
-pub(crate) fn recall(inputs: Inputs, record: &Record) -> Inputs {
+pub(crate) fn with_node_record(inputs: Inputs, record: &NodeRecord) -> Inputs {
     Inputs {
-        stored: Some(Stored {
+        stored: Some(StoredConfig {
             name: record.cluster_name.clone(),
             cluster_json: record.cluster_config.clone(),
         }),

@@ -36,7 +36,7 @@ const NEW_RECORD: &str = "kat-state.json.new";
 const CHECKSUM: &str = ",\n  \"checksum\": \"";
 
 /// The maximum number of unrelated files in a data directory that an error lists.
-const FOREIGN_MAX: usize = 5;
+const LISTED_FILES_MAX: usize = 5;
 
 /// The state of the node in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ pub(crate) enum Step {
 /// An election key that this node holds, or held when it crashed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct HeldKey {
+pub(crate) struct ElectionKey {
     /// The election key in the store.
     pub(crate) key: String,
     /// The revision at which the election key was created.
@@ -94,8 +94,8 @@ pub(crate) struct HeldKey {
 /// The node that a data directory held before its last `join` began. That node is restored if the
 /// `join` is undone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Earlier {
-    pub(crate) record: Box<Record>,
+pub(crate) struct PreviousNode {
+    pub(crate) record: Box<NodeRecord>,
     /// The subdirectory of the data directory to which the earlier store was moved, if there was
     /// one.
     pub(crate) store: Option<String>,
@@ -104,7 +104,7 @@ pub(crate) struct Earlier {
 /// The node record, `kat-state.json`: the node's identity, state and last known configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Record {
+pub(crate) struct NodeRecord {
     /// The state of the node.
     pub(crate) state: State,
     /// The last completed step of `init`.
@@ -137,16 +137,16 @@ pub(crate) struct Record {
     pub(crate) port_offset: u16,
     /// This node's election key, if it is the KAT Leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) election_key: Option<HeldKey>,
+    pub(crate) election_key: Option<ElectionKey>,
     /// The node before the `join` that is in progress, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) earlier: Option<Earlier>,
+    pub(crate) earlier: Option<PreviousNode>,
     /// Why the other members refused this member when it last ran; `None` if they did not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) refused: Option<Exclusion>,
 }
 
-impl Record {
+impl NodeRecord {
     /// The configuration in the store, as far as the node knows.
     pub(crate) fn newest_config(&self) -> &str {
         self.newer_config.as_ref().unwrap_or(&self.cluster_config)
@@ -155,33 +155,33 @@ impl Record {
 
 /// What a data directory holds.
 #[derive(Debug)]
-pub(crate) enum Contents {
+pub(crate) enum DataDirContents {
     /// The directory is empty or does not exist.
     Empty,
     /// The directory holds a node, with the given `kat-state.json`.
-    Node(Box<Record>),
+    Node(Box<NodeRecord>),
     /// The directory holds a member without `kat-state.json`: the store of a drop-in etcd.
     EtcdStore,
     /// The directory holds unrelated files. The field has the names of the first few.
     ForeignFiles(Vec<String>),
 }
 
-impl Contents {
+impl DataDirContents {
     /// Returns the record of the node, and refuses a directory without a node.
-    pub(crate) fn node(&self, data_dir: &Path) -> Result<&Record, Report> {
+    pub(crate) fn node(&self, data_dir: &Path) -> Result<&NodeRecord, Report> {
         match self {
-            Contents::Node(record) => Ok(record),
-            Contents::EtcdStore => Err(etcd_store(data_dir)),
-            Contents::Empty | Contents::ForeignFiles(_) => Err(no_cluster(data_dir)),
+            DataDirContents::Node(record) => Ok(record),
+            DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
+            DataDirContents::Empty | DataDirContents::ForeignFiles(_) => Err(no_cluster(data_dir)),
         }
     }
 }
 
 /// Reads what a data directory holds, and changes nothing.
-pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
+pub(crate) fn inspect(data_dir: &Path) -> Result<DataDirContents, Report> {
     let entries = match fs::read_dir(data_dir) {
         Ok(entries) => entries,
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Contents::Empty),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(DataDirContents::Empty),
         Err(why) => return Err(disk("read", data_dir, &why)),
     };
     let mut names = Vec::new();
@@ -190,10 +190,10 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
     if names.iter().any(|name| name == NODE_RECORD || name == RECORD_COPY) {
-        return read(data_dir).map(|record| Contents::Node(Box::new(record)));
+        return read(data_dir).map(|record| DataDirContents::Node(Box::new(record)));
     }
     if names.iter().any(|name| name == MEMBER || name == NEW_MEMBER) {
-        return Ok(Contents::EtcdStore);
+        return Ok(DataDirContents::EtcdStore);
     }
     // A node that was stopped while it was joining has left the last two.
     let own = [
@@ -209,11 +209,11 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
     ];
     names.retain(|name| !own.contains(&name.as_str()));
     names.sort_unstable();
-    names.truncate(FOREIGN_MAX);
-    Ok(if names.is_empty() { Contents::Empty } else { Contents::ForeignFiles(names) })
+    names.truncate(LISTED_FILES_MAX);
+    Ok(if names.is_empty() { DataDirContents::Empty } else { DataDirContents::ForeignFiles(names) })
 }
 
-fn read(data_dir: &Path) -> Result<Record, Report> {
+fn read(data_dir: &Path) -> Result<NodeRecord, Report> {
     parse(&data_dir.join(NODE_RECORD))?.map_err(|why| {
         let has_copy = matches!(parse(&data_dir.join(RECORD_COPY)), Ok(Ok(_)));
         bad_record(data_dir, has_copy).because(why)
@@ -221,7 +221,7 @@ fn read(data_dir: &Path) -> Result<Record, Report> {
 }
 
 /// Reads `kat-state.json` or its copy. The inner error says how the file is damaged.
-fn parse(path: &Path) -> Result<Result<Record, String>, Report> {
+fn parse(path: &Path) -> Result<Result<NodeRecord, String>, Report> {
     match small_file::read(path, CONFIG_BYTES_MAX) {
         Ok(text) => Ok(decode(&text)),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Err(why.to_string())),
@@ -232,7 +232,7 @@ fn parse(path: &Path) -> Result<Result<Record, String>, Report> {
     }
 }
 
-fn decode(text: &[u8]) -> Result<Record, String> {
+fn decode(text: &[u8]) -> Result<NodeRecord, String> {
     let text = str::from_utf8(text).map_err(|why| why.to_string())?;
     if let Some((fields, rest)) = text.rsplit_once(CHECKSUM)
         && !rest.starts_with(&checksum(fields))
@@ -246,7 +246,7 @@ fn checksum(fields: &str) -> String {
     format!("{:08x}", crc32c(fields.as_bytes()))
 }
 
-impl Record {
+impl NodeRecord {
     fn encode(&self) -> String {
         let text = serde_json::to_string_pretty(self).expect("a record is plain data");
         let fields = text.strip_suffix("\n}").expect("a record is an object with fields");
@@ -269,8 +269,8 @@ impl Record {
 mod tests {
     use super::*;
 
-    fn record() -> Record {
-        Record {
+    fn record() -> NodeRecord {
+        NodeRecord {
             state: State::InitInProgress,
             step: Step::Store,
             cluster_name: "home".into(),
@@ -293,9 +293,9 @@ mod tests {
     fn a_record_is_read_as_it_was_written() {
         let folder = tempfile::tempdir().unwrap();
         record().write(folder.path()).unwrap();
-        let second = Record { step: Step::Ready, state: State::Initialised, ..record() };
+        let second = NodeRecord { step: Step::Ready, state: State::Initialised, ..record() };
         second.write(folder.path()).unwrap();
-        let Contents::Node(found) = inspect(folder.path()).unwrap() else {
+        let DataDirContents::Node(found) = inspect(folder.path()).unwrap() else {
             panic!("a node is there")
         };
         assert_eq!(*found, second);
@@ -320,16 +320,18 @@ mod tests {
     fn a_directory_is_recognised_by_its_files() {
         let folder = tempfile::tempdir().unwrap();
         let look = || inspect(folder.path()).unwrap();
-        assert!(matches!(inspect(&folder.path().join("absent")).unwrap(), Contents::Empty));
+        assert!(matches!(inspect(&folder.path().join("absent")).unwrap(), DataDirContents::Empty));
         fs::create_dir(folder.path().join("lost+found")).unwrap();
-        assert!(matches!(look(), Contents::Empty));
+        assert!(matches!(look(), DataDirContents::Empty));
         for name in ["f", "e", "d", "c", "b", "a"] {
             fs::write(folder.path().join(name), "").unwrap();
         }
-        let Contents::ForeignFiles(names) = look() else { panic!("foreign files are there") };
+        let DataDirContents::ForeignFiles(names) = look() else {
+            panic!("foreign files are there")
+        };
         assert_eq!(names, ["a", "b", "c", "d", "e"]);
         fs::create_dir(folder.path().join("member")).unwrap();
-        assert!(matches!(look(), Contents::EtcdStore));
+        assert!(matches!(look(), DataDirContents::EtcdStore));
         fs::write(folder.path().join(NODE_RECORD), "{").unwrap();
         assert_eq!(inspect(folder.path()).unwrap_err().exit, 11);
     }

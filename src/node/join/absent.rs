@@ -15,7 +15,7 @@ use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
 /// How long a new learner may take to connect for the first time, while no snapshot is sent to it.
-const PATIENCE: Duration = Duration::from_secs(600);
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// When this raft leader first saw each new learner, by member id; `None` once it has connected.
@@ -63,7 +63,7 @@ fn absent(seen: &mut Learners, new: &[(u64, bool)], now: Instant) -> Vec<u64> {
         if *is_connected {
             *since = None;
         }
-        if since.is_some_and(|since| now.duration_since(since) >= PATIENCE) {
+        if since.is_some_and(|since| now.duration_since(since) >= FIRST_CONNECT_TIMEOUT) {
             absent.push(*id);
         }
     }

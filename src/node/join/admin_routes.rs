@@ -6,18 +6,18 @@ use axum::response::Json;
 use axum::routing::get;
 use serde::{Deserialize, Serialize};
 
-use super::admission::{self, sealed};
+use super::admission::{self, bind_secret_to_ca};
 use super::removal::remove;
 use super::token::Token;
 use super::tokens;
-use super::wire::{NewToken, TokenRow, TokenWish};
-use crate::admin::{Answer, post_json};
+use super::wire::{CreateTokenRequest, NewToken, TokenRow};
+use crate::admin::{JsonResult, post_json};
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 
 /// The request of `kat-agent member remove`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RemovalWish {
+pub(crate) struct RemovalRequest {
     /// The name or the id of the member to remove.
     pub(crate) member: String,
     /// Whether this is a dry run, which reports the result without removing the member.
@@ -27,7 +27,8 @@ pub(crate) struct RemovalWish {
 /// Returns the admin socket routes of the `token` and `member` commands.
 pub(crate) fn routes() -> Router<NodeContext> {
     let delete = async |local, id: String| admission::delete_token(&local, &id).await;
-    let remove = async |local, wish: RemovalWish| remove(&local, &wish.member, wish.is_plan).await;
+    let remove =
+        async |local, wish: RemovalRequest| remove(&local, &wish.member, wish.is_plan).await;
     Router::new()
         .route("/tokens", get(list).post(create))
         .route("/tokens/delete", post_json(delete))
@@ -35,15 +36,18 @@ pub(crate) fn routes() -> Router<NodeContext> {
         .route("/members/remove", post_json(remove))
 }
 
-async fn create(State(local): State<NodeContext>, Json(wish): Json<TokenWish>) -> Answer<NewToken> {
+async fn create(
+    State(local): State<NodeContext>,
+    Json(wish): Json<CreateTokenRequest>,
+) -> JsonResult<NewToken> {
     let token = Token::create(Pki::open(&local.paths.pki_dir)?.authority_hash())?;
-    let stored = Token { secret: sealed(&local, &token.secret)?, ..token.clone() };
+    let stored = Token { secret: bind_secret_to_ca(&local, &token.secret)?, ..token.clone() };
     let expires = tokens::create(&*local.state, &stored, wish.is_learner, wish.seconds).await?;
     let url = local.location.config().api_url().to_string();
     Ok(Json(NewToken { token: token.to_string(), url, expires }))
 }
 
-async fn list(State(local): State<NodeContext>) -> Answer<Vec<TokenRow>> {
+async fn list(State(local): State<NodeContext>) -> JsonResult<Vec<TokenRow>> {
     Ok(Json(tokens::list(&*local.state).await?))
 }
 

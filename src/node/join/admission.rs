@@ -12,8 +12,11 @@ use super::changes::{
     Voters, change, is_up, name, promote, refuse_for_stuck, remove_if_learner, voters_down,
     voters_stuck,
 };
-use super::tokens::{self, Holder, Row};
-use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
+use super::tokens::{self, StoredToken, TokenHolder};
+use super::wire::{
+    AddLearnerRequest, AddLearnerResponse, Credentials, JoinCheckRequest, JoinCheckResponse,
+    JoinStatus,
+};
 use crate::context::node::NodeContext;
 use crate::pki::{Pki, Subject};
 use kat_core::store::Request;
@@ -29,27 +32,30 @@ const LEARNERS_MAX: u32 = 8;
 
 /// How many times a disconnected voter is checked before a join is refused. A member that has just
 /// started may still be connecting.
-const LOOKS: u32 = 12;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const VOTER_CHECKS_MAX: u32 = 12;
+const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Finds and verifies the token that a node presents. Returns its row and the row's revision.
-async fn find(local: &NodeContext, who: &Credentials) -> Result<(Row, Revision), Report> {
-    let secret = sealed(local, &who.secret)?;
+async fn find(local: &NodeContext, who: &Credentials) -> Result<(StoredToken, Revision), Report> {
+    let secret = bind_secret_to_ca(local, &who.secret)?;
     tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
 }
 
 /// Appends the CA's private key to a token secret; the store keeps the hash of the result. The
 /// tokens in a restored snapshot of another cluster are therefore invalid.
-pub(super) fn sealed(local: &NodeContext, secret: &str) -> Result<String, Report> {
+pub(super) fn bind_secret_to_ca(local: &NodeContext, secret: &str) -> Result<String, Report> {
     Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.authority_key()?))
 }
 
 /// Checks whether a node may join, and returns what it needs to prepare. Changes nothing.
-pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Offer, Report> {
+pub(super) async fn check(
+    local: &NodeContext,
+    question: &JoinCheckRequest,
+) -> Result<JoinCheckResponse, Report> {
     let (row, _) = find(local, &question.credentials).await?;
     let replaced = may_join(local, question, &row).await?;
     let record = local.record()?;
-    Ok(Offer {
+    Ok(JoinCheckResponse {
         config: record.newest_config().to_owned(),
         cluster: record.cluster_name,
         uid: record.uid,
@@ -62,12 +68,12 @@ pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Of
 /// Adds a node as a learner.
 pub(super) async fn add(
     local: &NodeContext,
-    application: &Application,
-) -> Result<Admission, Report> {
-    let Application { question, peer_urls, request, hosts } = application;
+    application: &AddLearnerRequest,
+) -> Result<AddLearnerResponse, Report> {
+    let AddLearnerRequest { question, peer_urls, request, hosts } = application;
     let credentials = &question.credentials;
     let (row, version) = find(local, credentials).await?;
-    if Pki::requester(request)? != credentials.key {
+    if Pki::request_key_hash(request)? != credentials.key {
         let fix = "run the same version of kat on all nodes";
         return Err(Kind::TOKEN.report("the certificate request is for another key", fix));
     }
@@ -82,12 +88,13 @@ pub(super) async fn add(
         }
         None => {
             let replaced = may_join(local, question, &row).await?;
-            let replaces = make_way(local, question, peer_urls, replaced.as_ref()).await?;
+            let replaces =
+                remove_stale_learners(local, question, peer_urls, replaced.as_ref()).await?;
             let time = Timestamp::now().as_nanosecond().to_string();
             let id = MemberId::derived(peer_urls, &time).0;
             let key = credentials.key.clone();
-            let holder = Some(Holder { key, member: id, node: question.node.clone() });
-            let row = Row { holder, is_spent: false, ..row };
+            let holder = Some(TokenHolder { key, member: id, node: question.node.clone() });
+            let row = StoredToken { holder, is_spent: false, ..row };
             tokens::replace(&*local.state, &credentials.token, &row, version).await?;
             let peer_ur_ls = peer_urls.clone();
             let member = Member { id, peer_ur_ls, is_learner: true, ..Member::default() };
@@ -101,7 +108,7 @@ pub(super) async fn add(
     let pki = Pki::open(&local.paths.pki_dir)?;
     let days = local.config.spec.cert_lifetime_days;
     let subject = Subject { name: question.node.clone(), hosts: hosts.clone(), days };
-    Ok(Admission {
+    Ok(AddLearnerResponse {
         cluster: local.replica.identity().cluster.0,
         member: id,
         certificate: pki.sign_request(request, &subject)?,
@@ -112,10 +119,13 @@ pub(super) async fn add(
 
 /// Returns the commit index and the number of voters to a joining node, and whether its join is
 /// complete.
-pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn join_status(
+    local: &NodeContext,
+    who: &Credentials,
+) -> Result<JoinStatus, Report> {
     let (row, _) = find(local, who).await?;
     let is_voter = member_of(local, &row).is_some_and(|member| !member.is_learner);
-    Ok(Standing {
+    Ok(JoinStatus {
         commit: local.replica.status().commit.0,
         voters: local.replica.reader().voters().len(),
         is_complete: is_voter || row.is_spent,
@@ -124,12 +134,12 @@ pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<S
 
 /// Promotes a learner that has caught up, after removing a dead member of the same name. A node
 /// with a learner token stays a learner.
-pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<JoinStatus, Report> {
     let (row, version) = find(local, who).await?;
     let member = member_of(local, &row).ok_or_else(removed_meanwhile)?;
     if member.is_learner && !row.is_learner {
         let node = row.holder.as_ref().map_or("", |holder| holder.node.as_str());
-        if let Some(dead) = namesake(local, node, member.id)? {
+        if let Some(dead) = dead_member_named(local, node, member.id)? {
             tracing::info!(
                 event = "node_replaced",
                 node,
@@ -150,22 +160,22 @@ pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<S
         tracing::info!(event = "node_joined", node, "{node} is a voter");
     }
     if !row.is_spent {
-        let spent = Row { is_spent: true, ..row };
+        let spent = StoredToken { is_spent: true, ..row };
         tokens::replace(&*local.state, &who.token, &spent, version).await?;
     }
-    standing(local, who).await
+    join_status(local, who).await
 }
 
 /// Undoes a join that is not complete. The token can be used again.
-pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<JoinStatus, Report> {
     let (row, version) = find(local, who).await?;
-    let now = standing(local, who).await?;
+    let now = join_status(local, who).await?;
     if now.is_complete {
         return Ok(now);
     }
     remove_learner(local, &row).await?;
     if row.holder.is_some() {
-        let free = Row { holder: None, ..row };
+        let free = StoredToken { holder: None, ..row };
         tokens::replace(&*local.state, &who.token, &free, version).await?;
     }
     Ok(now)
@@ -183,7 +193,7 @@ pub(super) async fn delete_token(local: &NodeContext, id: &str) -> Result<bool, 
 }
 
 /// Removes the node that is joining with a token, if there is one.
-async fn remove_learner(local: &NodeContext, row: &Row) -> Result<(), Report> {
+async fn remove_learner(local: &NodeContext, row: &StoredToken) -> Result<(), Report> {
     let Some(member) = member_of(local, row).filter(|member| member.is_learner) else {
         return Ok(());
     };
@@ -197,7 +207,7 @@ fn members(local: &NodeContext) -> Vec<Member> {
 }
 
 /// Returns the member that was added with a token, if it is still in the member list.
-fn member_of(local: &NodeContext, row: &Row) -> Option<Member> {
+fn member_of(local: &NodeContext, row: &StoredToken) -> Option<Member> {
     let id = row.holder.as_ref()?.member;
     members(local).into_iter().find(|member| member.id == id)
 }
@@ -211,8 +221,8 @@ pub(super) fn removed_meanwhile() -> Report {
 /// member that the node replaces, if any.
 async fn may_join(
     local: &NodeContext,
-    question: &Question,
-    row: &Row,
+    question: &JoinCheckRequest,
+    row: &StoredToken,
 ) -> Result<Option<Member>, Report> {
     if row.is_spent || member_of(local, row).is_some_and(|member| !member.is_learner) {
         // With an empty store, a voter could elect a raft leader that lacks committed entries.
@@ -228,7 +238,7 @@ async fn may_join(
     let mut looks = 0;
     loop {
         looks += 1;
-        let replaced = namesake(local, &question.node, own)?;
+        let replaced = dead_member_named(local, &question.node, own)?;
         let is_replaced = |member: &Member| replaced.as_ref().is_some_and(|it| it.id == member.id);
         let mut down = voters_down(&local.replica, &local.peers);
         down.retain(|member| !is_replaced(member));
@@ -241,7 +251,7 @@ async fn may_join(
             let otherwise = "\nor accept the risk: --allow-degraded";
             return Err(refuse_for_stuck("a new member could cost the quorum", &stuck, otherwise));
         };
-        if looks == LOOKS {
+        if looks == VOTER_CHECKS_MAX {
             let first = name(first);
             let what = format!("{first} is down: a new member now could cost the quorum");
             let fix = format!(
@@ -251,12 +261,12 @@ async fn may_join(
             );
             return Err(Kind::UNSAFE.report(what, fix).because("the members were not changed"));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(VOTER_CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the member named `node`, other than `own`, if it is down. Fails if that member is up.
-fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
+fn dead_member_named(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
     let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
     match found {
         Some(member) if is_up(&local.replica, &local.peers, member.id) => {
@@ -270,9 +280,9 @@ fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>,
 
 /// Removes learners that an earlier join attempt has left. Returns the id of the replaced member,
 /// whose peer URLs the new member may reuse, or 0.
-async fn make_way(
+async fn remove_stale_learners(
     local: &NodeContext,
-    question: &Question,
+    question: &JoinCheckRequest,
     peer_urls: &[String],
     replaced: Option<&Member>,
 ) -> Result<u64, Report> {

@@ -1,4 +1,4 @@
-//! [`Joining`]: the second half of `kat-agent join`, while the member of the new node runs.
+//! [`PendingJoin`]: the second half of `kat-agent join`, while the member of the new node runs.
 //!
 //! The node is a learner. It receives a snapshot, replicates the log, and becomes a voter once it
 //! keeps up. Until then an error or a signal undoes the membership.
@@ -12,21 +12,21 @@ use tokio::time::sleep;
 
 use super::admission::removed_meanwhile;
 use super::client::JoinClient;
-use super::wire::{Credentials, Standing};
+use super::wire::{Credentials, JoinStatus};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::units;
 use kat_server::config::Config;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::{Member, cannot_catch_up};
-use kat_server::process::Stop;
+use kat_server::process::StopSignal;
 
 /// A learner is promoted once its lag, in log entries, has stayed below this for `STEADY_FOR`.
-const LAG_MAX: u64 = 100;
+const LAG_ENTRIES_MAX: u64 = 100;
 const STEADY_FOR: Duration = Duration::from_secs(3);
 /// How often the joining node checks its progress.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a joining node waits for a raft leader to connect, or for a response on a join port.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A progress message for the operator while a node joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,18 +43,18 @@ pub enum JoinProgress {
 pub type OnJoinProgress = Arc<dyn Fn(JoinProgress) + Send + Sync>;
 
 /// A join in progress: the node has asked the cluster to add it, and has not finished catching up.
-pub(crate) struct Joining {
+pub(crate) struct PendingJoin {
     pub(crate) client: JoinClient,
     pub(crate) credentials: Credentials,
     /// Whether the node stays a learner.
     pub(crate) is_learner: bool,
     pub(crate) news: OnJoinProgress,
-    pub(crate) end: Mutex<Option<End>>,
+    pub(crate) end: Mutex<Option<JoinOutcome>>,
 }
 
 /// How a join has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum JoinOutcome {
     /// The node is a member.
     Complete,
     /// The cluster has the members that it had before.
@@ -63,14 +63,14 @@ pub(crate) enum End {
     Interrupted,
 }
 
-impl Joining {
+impl PendingJoin {
     /// Catches up with the cluster, and completes the join. After an error the join is rolled back,
     /// or the error says why the rollback failed.
     pub(crate) async fn finish(
         &self,
         member: &Member,
         config: &Config,
-        stop: &Stop,
+        stop: &StopSignal,
     ) -> Result<(), Report> {
         let mut is_member = true;
         let outcome = tokio::select! {
@@ -93,7 +93,7 @@ impl Joining {
         match outcome {
             Err(report) if !is_voter => self.undo(report, is_member).await.map_or(Ok(()), Err),
             Ok(()) | Err(_) => {
-                *self.end.lock() = Some(End::Complete);
+                *self.end.lock() = Some(JoinOutcome::Complete);
                 Ok(())
             }
         }
@@ -104,21 +104,23 @@ impl Joining {
     /// all.
     pub(crate) async fn undo(&self, report: Report, is_member: bool) -> Option<Report> {
         let unchanged = "the cluster has the members that it had before";
-        let undone = self.client.post::<Standing>("/join/cancel", &self.credentials).await;
+        let undone = self.client.post::<JoinStatus>("/join/cancel", &self.credentials).await;
         let (end, text) = match undone {
             Ok(standing) if standing.is_complete => {
-                *self.end.lock() = Some(End::Complete);
+                *self.end.lock() = Some(JoinOutcome::Complete);
                 return None;
             }
-            Ok(_) => (End::Undone, unchanged.to_owned()),
-            Err(why) if why.is(Kind::TOKEN) && !is_member => (End::Undone, unchanged.to_owned()),
+            Ok(_) => (JoinOutcome::Undone, unchanged.to_owned()),
+            Err(why) if why.is(Kind::TOKEN) && !is_member => {
+                (JoinOutcome::Undone, unchanged.to_owned())
+            }
             Err(why) => {
                 let next = match why.is(Kind::TOKEN) {
                     true => "join again with a new token",
                     false => "run the same command again, with the URL of any node",
                 };
                 let what = format!("it may still be a learner ({})", why.what);
-                (End::Interrupted, format!("{what}: {next}, or remove the node elsewhere"))
+                (JoinOutcome::Interrupted, format!("{what}: {next}, or remove the node elsewhere"))
             }
         };
         *self.end.lock() = Some(end);
@@ -141,12 +143,12 @@ impl Joining {
         // The node whose URL the operator gave may stop before the join is complete.
         let members = member.replica().reader().members().into_iter();
         let others = members.filter(|it| it.id != member.id().0).flat_map(|it| it.peer_ur_ls);
-        self.client.also_ask(others.filter_map(|url| config.api_url_beside(&url)));
+        self.client.add_fallback_urls(others.filter_map(|url| config.api_url_beside(&url)));
         let begin = Instant::now();
         self.catch_up(member).await?;
         self.done("Caught up with the log", begin);
         let begin = Instant::now();
-        let standing: Standing = self.client.post("/join/complete", &self.credentials).await?;
+        let standing: JoinStatus = self.client.post("/join/complete", &self.credentials).await?;
         if self.is_learner {
             self.done("Stays a learner, as the token specifies", begin);
             return Ok(());
@@ -178,7 +180,7 @@ impl Joining {
                 }
                 Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
                 None if member.replica().status().leader.is_some() => {}
-                None if begin.elapsed() > SILENCE_MAX => {
+                None if begin.elapsed() > CONTACT_TIMEOUT => {
                     let urls = config.advertised_peer_urls();
                     let urls = urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
                     let what = format!("no member of the cluster reaches this node at {urls}");
@@ -187,20 +189,21 @@ impl Joining {
                 }
                 None => {}
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns once this member has lagged by fewer than `LAG_MAX` entries for `STEADY_FOR`.
+    /// Returns once this member has lagged by fewer than `LAG_ENTRIES_MAX` entries for
+    /// `STEADY_FOR`.
     async fn catch_up(&self, member: &Member) -> Result<(), Report> {
         let (mut heard, mut near) = (Instant::now(), None);
         loop {
-            match self.client.post::<Standing>("/join/standing", &self.credentials).await {
+            match self.client.post::<JoinStatus>("/join/standing", &self.credentials).await {
                 Ok(standing) => {
                     heard = Instant::now();
                     let applied = member.replica().reader().applied().0;
                     let lag = standing.commit.saturating_sub(applied);
-                    if lag < LAG_MAX {
+                    if lag < LAG_ENTRIES_MAX {
                         let since = *near.get_or_insert_with(Instant::now);
                         if since.elapsed() >= STEADY_FOR {
                             return Ok(());
@@ -211,10 +214,10 @@ impl Joining {
                         (self.news)(JoinProgress::Progress(text));
                     }
                 }
-                Err(why) if heard.elapsed() > SILENCE_MAX => return Err(why),
+                Err(why) if heard.elapsed() > CONTACT_TIMEOUT => return Err(why),
                 Err(_) => {}
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -231,7 +234,7 @@ fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
 }
 
 /// Returns the error for a join that a signal has interrupted.
-pub(crate) fn interrupted(stop: &Stop) -> Report {
+pub(crate) fn interrupted(stop: &StopSignal) -> Report {
     let report = Kind::INTERRUPTED.report("the join was interrupted", "run the same command again");
     let signal = stop.signal().and_then(|signal| u8::try_from(signal).ok());
     Report { exit: signal.map_or(report.exit, |signal| 128 + signal), ..report }

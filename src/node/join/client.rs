@@ -10,11 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::wire::Greeting;
-use crate::pki::NODE_NAME;
+use super::wire::CaResponse;
+use crate::pki::NODE_DNS_NAME;
 use kat_proto::endpoint::Endpoint;
 use kat_server::errors::{Kind, Report};
-use kat_server::process::AwaitedAnswer;
+use kat_server::process::StopDelayGuard;
 use kat_wire::api::{AgentClient, ClientTls};
 
 /// The timeout for a join request. It is long because a membership change needs a quorum.
@@ -30,7 +30,7 @@ pub(crate) struct JoinClient {
 }
 
 /// Fetches the cluster's CA certificate. The server is not verified yet, so no secret is sent.
-pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
+pub(crate) async fn fetch_ca(url: &Endpoint) -> Result<CaResponse, Report> {
     let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
     let url_text = url.to_string();
     let answer = AgentClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
@@ -45,12 +45,12 @@ impl JoinClient {
     /// Trusts only nodes whose certificate is from this CA.
     pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
         let tls = ClientTls::anonymous(Some(authority.as_bytes()));
-        let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_NAME);
+        let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_DNS_NAME);
         Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: AgentClient::new(tls) })
     }
 
     /// Adds fallback nodes, which are tried if the known nodes do not respond.
-    pub(crate) fn also_ask(&self, nodes: impl IntoIterator<Item = Endpoint>) {
+    pub(crate) fn add_fallback_urls(&self, nodes: impl IntoIterator<Item = Endpoint>) {
         let mut urls = self.urls.lock();
         for url in nodes.into_iter().map(|url| url.to_string()) {
             if !urls.contains(&url) {
@@ -68,7 +68,7 @@ impl JoinClient {
     ) -> Result<T, Report> {
         let body = serde_json::to_vec(body).expect("a request is plain data");
         // A join that is interrupted has to learn what the cluster has done, and to undo it.
-        let _awaited = AwaitedAnswer::begin();
+        let _awaited = StopDelayGuard::begin();
         let (url, (status, body)) = self.ask(path, &body).await?;
         let garbled = |why: &dyn std::fmt::Display| {
             let what = format!("{url} sent an unexpected response");

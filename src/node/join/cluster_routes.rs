@@ -9,9 +9,9 @@ use axum::routing::get;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::admission::{add, cancel, check, complete, standing};
-use super::wire::Greeting;
-use crate::admin::{Answer, post_json};
+use super::admission::{add, cancel, check, complete, join_status};
+use super::wire::CaResponse;
+use crate::admin::{JsonResult, post_json};
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 use crate::{access, survivors};
@@ -27,17 +27,17 @@ pub(crate) async fn serve(local: NodeContext, listener: Listener) {
         .route("/join/authority", get(authority))
         .route("/join/check", post_json(async |local, question| check(&local, &question).await))
         .route("/join/add", post_json(async |local, application| add(&local, &application).await))
-        .route("/join/standing", post_json(async |local, who| standing(&local, &who).await))
+        .route("/join/standing", post_json(async |local, who| join_status(&local, &who).await))
         .route("/join/complete", post_json(async |local, who| complete(&local, &who).await))
         .route("/join/cancel", post_json(async |local, who| cancel(&local, &who).await))
-        .merge(access::for_join_port())
-        .merge(survivors::for_join_port())
+        .merge(access::join_port_router())
+        .merge(survivors::join_port_router())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(local);
     serve_pages(listener, routes, CancellationToken::new()).await;
 }
 
-async fn authority(State(local): State<NodeContext>) -> Answer<Greeting> {
+async fn authority(State(local): State<NodeContext>) -> JsonResult<CaResponse> {
     let authority = Pki::open(&local.paths.pki_dir)?.authority()?;
-    Ok(Json(Greeting { authority, now: Timestamp::now().as_second() }))
+    Ok(Json(CaResponse { authority, now: Timestamp::now().as_second() }))
 }

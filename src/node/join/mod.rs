@@ -34,12 +34,12 @@ mod tokens;
 pub(super) mod wire;
 
 pub(super) use self::admin_routes::routes;
-pub(super) use self::catch_up::Joining;
+pub(super) use self::catch_up::PendingJoin;
 pub use self::catch_up::{JoinProgress, OnJoinProgress};
 pub(super) use self::cluster_routes::serve;
 pub(super) use absent::run;
 pub(super) use admitted::admitted;
 pub(super) use changes::change;
 pub use removal::Removal;
-pub(super) use tokens::{KEYS, PREFIX as TOKENS};
+pub(super) use tokens::{AGENT_ONLY_PREFIX, PREFIX as TOKENS};
 pub use wire::{NewToken, TokenRow};

@@ -63,13 +63,13 @@ pub(crate) async fn remove(
         let left = tolerates.checked_sub(stuck.len());
         tolerates = left.ok_or_else(|| refuse_for_stuck(&change, first, ""))?;
     }
-    let deletes_key = is_up(member) && access::is_current(local, member.id).await;
+    let deletes_key = is_up(member) && access::supports_revocation(local, member.id).await;
     let (mut is_revoked, mut pending) = (false, Vec::new());
     if !is_plan {
         // The other nodes will revoke this node's certificate, so query them before the removal.
         let is_own = member.id == local.replica.identity().member.0;
         if is_own {
-            pending = access::laggards(local).await;
+            pending = access::wait_for_enforcement(local).await;
             is_revoked = pending.len() + 1 < members.len();
         }
         // An unreachable node keeps its lease: it may still run, and act as the KAT Leader.
@@ -88,7 +88,7 @@ pub(crate) async fn remove(
             access::sync(local).await.ok();
             let ledger = local.access.ledger();
             is_revoked = ledger.removed.get(&hex(member)).is_some_and(|it| !it.is_ambiguous);
-            pending = access::laggards(local).await;
+            pending = access::wait_for_enforcement(local).await;
         }
     }
     let (id, name, voters) = (hex(member), name(member), then.total);

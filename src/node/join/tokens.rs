@@ -13,23 +13,23 @@ use kat_server::errors::{Kind, Report, store};
 use kat_state::{Compare, KV, Op, StateStore};
 
 /// The key prefix that clients of the store can read and delete, but only agents can write.
-pub(crate) const KEYS: &str = "/kat/join/";
+pub(crate) const AGENT_ONLY_PREFIX: &str = "/kat/join/";
 pub(crate) const PREFIX: &str = "/kat/join/tokens/";
 
 /// How long a token is kept after it has expired, in seconds.
-const KEPT_SECONDS: i64 = 24 * 3600;
+const EXPIRED_TOKEN_RETENTION_SECONDS: i64 = 24 * 3600;
 
 /// The stored value of a join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Row {
+pub(super) struct StoredToken {
     pub(super) hash: String,
     /// When the token expires, in seconds since 1970.
     pub(super) expires: i64,
     pub(super) is_learner: bool,
     /// The node to which the token is bound; `None` while the token is unused.
     #[serde(default)]
-    pub(super) holder: Option<Holder>,
+    pub(super) holder: Option<TokenHolder>,
     /// Whether the token's holder has completed its join.
     #[serde(default)]
     pub(super) is_spent: bool,
@@ -37,7 +37,7 @@ pub(super) struct Row {
 
 /// The node to which a join token is bound.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Holder {
+pub(super) struct TokenHolder {
     /// The hash of the node's public key.
     pub(super) key: String,
     /// The node's member id.
@@ -45,7 +45,7 @@ pub(super) struct Holder {
     pub(super) node: String,
 }
 
-impl Row {
+impl StoredToken {
     /// Checks the credentials of a node that presents the token. The node to which the token is
     /// bound may continue after the token has expired.
     fn check(&self, credentials: &Credentials, now: i64) -> Result<(), Report> {
@@ -81,13 +81,13 @@ pub(super) async fn create(
 ) -> Result<String, Report> {
     let now = Timestamp::now().as_second();
     for (id, row) in rows(state).await? {
-        if row.expires + KEPT_SECONDS < now {
+        if row.expires + EXPIRED_TOKEN_RETENTION_SECONDS < now {
             delete(state, &id).await?;
         }
     }
     let expires = now.saturating_add_unsigned(seconds);
     let hash = hash(&token.secret);
-    let row = Row { hash, expires, is_learner, holder: None, is_spent: false };
+    let row = StoredToken { hash, expires, is_learner, holder: None, is_spent: false };
     let put = state.put(&key(&token.id), &encode(&row)).await;
     put.map_err(|why| store("store the token", &why))?;
     Ok(time(expires))
@@ -97,7 +97,7 @@ pub(super) async fn create(
 pub(super) async fn read(
     state: &dyn StateStore,
     id: &str,
-) -> Result<Option<(Row, Revision)>, Report> {
+) -> Result<Option<(StoredToken, Revision)>, Report> {
     let found = state.get(&key(id)).await.map_err(|why| store("read the token", &why))?;
     Ok(found.and_then(|kv| Some((decode(&kv)?, kv.version))))
 }
@@ -106,7 +106,7 @@ pub(super) async fn read(
 pub(super) async fn find(
     state: &dyn StateStore,
     credentials: &Credentials,
-) -> Result<(Row, Revision), Report> {
+) -> Result<(StoredToken, Revision), Report> {
     let (row, version) = read(state, &credentials.token).await?.ok_or_else(|| {
         let fix = "kat-agent token create   on a node of the cluster makes a new one";
         Kind::TOKEN.report("the cluster does not know the token", fix)
@@ -119,7 +119,7 @@ pub(super) async fn find(
 pub(super) async fn replace(
     state: &dyn StateStore,
     id: &str,
-    row: &Row,
+    row: &StoredToken,
     expected_version: Revision,
 ) -> Result<(), Report> {
     let check = [Compare { key: key(id), expected_version }];
@@ -137,7 +137,7 @@ pub(super) async fn replace(
 /// Lists the tokens.
 pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report> {
     let now = Timestamp::now().as_second();
-    let listed = |(id, row): (String, Row)| TokenRow {
+    let listed = |(id, row): (String, StoredToken)| TokenRow {
         id,
         expires: time(row.expires),
         is_learner: row.is_learner,
@@ -158,7 +158,7 @@ pub(super) async fn delete(state: &dyn StateStore, id: &str) -> Result<bool, Rep
     state.delete(&key(id)).await.map_err(|why| store("delete the token", &why))
 }
 
-async fn rows(state: &dyn StateStore) -> Result<Vec<(String, Row)>, Report> {
+async fn rows(state: &dyn StateStore) -> Result<Vec<(String, StoredToken)>, Report> {
     let found = state.list(PREFIX).await.map_err(|why| store("list the tokens", &why))?;
     let row = |kv: KV| Some((kv.key.strip_prefix(PREFIX)?.to_owned(), decode(&kv)?));
     Ok(found.items.into_iter().filter_map(row).collect())
@@ -168,11 +168,11 @@ fn key(id: &str) -> String {
     format!("{PREFIX}{id}")
 }
 
-fn encode(row: &Row) -> Vec<u8> {
+fn encode(row: &StoredToken) -> Vec<u8> {
     serde_json::to_vec(row).expect("a row is plain data")
 }
 
-fn decode(kv: &KV) -> Option<Row> {
+fn decode(kv: &KV) -> Option<StoredToken> {
     serde_json::from_slice(&kv.value).ok()
 }
 
@@ -191,11 +191,16 @@ mod tests {
             secret: secret.into(),
             key: key.into(),
         };
-        let holder = Holder { key: "k".into(), member: 7, node: "node-b".into() };
-        let new =
-            Row { hash: hash("s"), expires: 100, is_learner: false, holder: None, is_spent: false };
-        let used = Row { holder: Some(holder), ..new.clone() };
-        let said = |row: &Row, secret: &str, key: &str, now| {
+        let holder = TokenHolder { key: "k".into(), member: 7, node: "node-b".into() };
+        let new = StoredToken {
+            hash: hash("s"),
+            expires: 100,
+            is_learner: false,
+            holder: None,
+            is_spent: false,
+        };
+        let used = StoredToken { holder: Some(holder), ..new.clone() };
+        let said = |row: &StoredToken, secret: &str, key: &str, now| {
             row.check(&credentials(secret, key), now).err().map(|report| report.what)
         };
         assert_eq!(said(&new, "s", "k", 99), None);

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The response to a joining node's first request, which needs no token.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct CaResponse {
     /// The certificate of the CA, as PEM.
     pub(crate) authority: String,
     /// The responder's current time, in seconds since 1970.
@@ -23,7 +23,7 @@ pub(crate) struct Credentials {
 
 /// A node's request to check whether it may join. The check changes nothing.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Question {
+pub(crate) struct JoinCheckRequest {
     pub(crate) credentials: Credentials,
     /// The name that the node will have.
     pub(crate) node: String,
@@ -34,7 +34,7 @@ pub(crate) struct Question {
 /// The response to a join check: the cluster's identity and configuration, which the new node needs
 /// to prepare its start.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Offer {
+pub(crate) struct JoinCheckResponse {
     pub(crate) cluster: String,
     pub(crate) uid: String,
     /// The stored configuration.
@@ -49,8 +49,8 @@ pub(crate) struct Offer {
 
 /// A joining node's request to be added as a learner.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Application {
-    pub(crate) question: Question,
+pub(crate) struct AddLearnerRequest {
+    pub(crate) question: JoinCheckRequest,
     pub(crate) peer_urls: Vec<String>,
     /// A certificate signing request as PEM; `hosts` has the host names for the certificate.
     pub(crate) request: String,
@@ -59,7 +59,7 @@ pub(crate) struct Application {
 
 /// The response to a joining node that was added as a learner: its ids and certificates.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Admission {
+pub(crate) struct AddLearnerResponse {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
     /// The node's certificate as PEM; `authority_key` is the CA's private key as PEM.
@@ -71,7 +71,7 @@ pub(crate) struct Admission {
 
 /// The cluster's response about the progress of a join.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Standing {
+pub(crate) struct JoinStatus {
     /// The responder's raft commit index.
     pub(crate) commit: u64,
     /// The number of voters in the cluster.
@@ -82,7 +82,7 @@ pub(crate) struct Standing {
 
 /// The request to create a join token that is valid for `seconds`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct TokenWish {
+pub(crate) struct CreateTokenRequest {
     pub(crate) is_learner: bool,
     pub(crate) seconds: u64,
 }

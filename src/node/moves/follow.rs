@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::node::NodeContext;
 use crate::pki::{NodeTls, log_failure};
-use crate::ports::{Ports, Served};
+use crate::ports::{NodeListeners, Ports};
 use crate::runtime::web_routes::web_routes;
 use crate::{certificates, join};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
-use kat_server::config::{Address, Config, Tracker};
+use kat_server::config::{Address, AddressTracker, Config};
 use kat_server::errors::Report;
 
 /// How often the node checks its address.
@@ -27,7 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Rebinds the listeners whenever the machine's address changes, until the task is dropped. `tls`
 /// is shared with the startup listeners: it enforces revocations, and reloads renewed certificates.
-pub(crate) async fn run(local: NodeContext, mut tracker: Tracker, tls: Option<NodeTls>) {
+pub(crate) async fn run(local: NodeContext, mut tracker: AddressTracker, tls: Option<NodeTls>) {
     let mut served = None;
     loop {
         served = tokio::select! {
@@ -38,7 +38,7 @@ pub(crate) async fn run(local: NodeContext, mut tracker: Tracker, tls: Option<No
 }
 
 /// Waits until the node's address has changed, and returns the listeners of the new address.
-async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
+async fn next_move(local: &NodeContext, tracker: &mut AddressTracker) -> Ports {
     let mut failed_at = None;
     loop {
         sleep(CHECK_EVERY).await;
@@ -62,7 +62,7 @@ async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
 
 /// Returns the node's new address, if it has one, and records whether the machine has lost the
 /// current address.
-async fn check(local: &NodeContext, tracker: &mut Tracker) -> Option<Address> {
+async fn check(local: &NodeContext, tracker: &mut AddressTracker) -> Option<Address> {
     let (config, is_unreached) = (local.location.config(), local.location.is_unreached());
     let members = local.replica.reader().members();
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
@@ -77,7 +77,7 @@ async fn check(local: &NodeContext, tracker: &mut Tracker) -> Option<Address> {
     });
     let (next, address, lost) = checked.await.ok()?;
     *tracker = next;
-    if let Some(ip) = lost.filter(|_| lost != local.location.lost()) {
+    if let Some(ip) = lost.filter(|_| lost != local.location.lost_address()) {
         let text = "this machine does not have the address on which the node listens";
         tracing::warn!(event = "address_lost", %ip, "{text}");
     }
@@ -101,11 +101,11 @@ async fn move_to(local: &NodeContext, address: Address) -> Result<Ports, Report>
 
 /// Serves the listeners of a new address. Never returns; dropping the future closes their
 /// connections.
-async fn serve(local: &NodeContext, served: Option<Served>) {
+async fn serve(local: &NodeContext, served: Option<NodeListeners>) {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
     let mut servers = Vec::new();
-    if let Some(Served { member, joining }) = served {
+    if let Some(NodeListeners { member, joining }) = served {
         for listener in member.clients {
             servers.push(local.api.serve(listener, stop.clone()).boxed());
         }

@@ -24,5 +24,5 @@ mod search;
 
 pub(super) use follow::run as follow;
 pub(super) use publish::{peer_urls as publish_peer_urls, run as publish};
-pub(super) use routes::{for_commands, for_members};
+pub(super) use routes::{admin_router, peer_router};
 pub(super) use search::run as search;

@@ -59,7 +59,7 @@ pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
     let members = replica.reader().members();
     let others = members.iter().filter(|member| member.id != own.id);
     let taken: Vec<String> = others.flat_map(|member| member.peer_ur_ls.clone()).collect();
-    let peer_urls: Vec<_> = urls.iter().map(|url| free_spelling(url, &taken)).collect();
+    let peer_urls: Vec<_> = urls.iter().map(|url| unused_url_spelling(url, &taken)).collect();
     if own.peer_ur_ls == peer_urls {
         return;
     }
@@ -97,7 +97,7 @@ fn own_row(replica: &Replica) -> Option<Member> {
 }
 
 /// Puts zeros before the port of a URL until it differs from all that are taken.
-fn free_spelling(url: &str, taken: &[String]) -> String {
+fn unused_url_spelling(url: &str, taken: &[String]) -> String {
     let mut url = url.to_owned();
     while let Some(colon) = url.rfind(':').filter(|_| taken.contains(&url)) {
         url.insert(colon + 1, '0');
@@ -114,7 +114,7 @@ mod tests {
         for url in ["https://192.0.2.1:2380", "https://[2001:db8::1]:2380"] {
             let mut taken = Vec::new();
             for _ in 0..3 {
-                let free = free_spelling(url, &taken);
+                let free = unused_url_spelling(url, &taken);
                 assert_eq!(free == url, taken.is_empty());
                 assert!(!taken.contains(&free));
                 assert_eq!(Endpoint::parse(&free), Endpoint::parse(url));

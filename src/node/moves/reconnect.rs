@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::search::{Contact, round};
+use super::search::{Contact, announce_round};
 use crate::context::node::NodeContext;
 use crate::status::reason;
 use kat_proto::endpoint::{Endpoint, Socket};
@@ -23,21 +23,21 @@ pub const ROUTE: &str = "/reconnect";
 #[serde(rename_all = "camelCase")]
 pub struct Reconnection {
     /// The other members.
-    pub nodes: Vec<Other>,
+    pub nodes: Vec<ReconnectedPeer>,
     /// Whether this node and the members that responded are a majority of the voters.
     pub has_majority: bool,
 }
 
 /// Another member of the cluster, and where `kat-agent reconnect` reached it.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Other {
+pub struct ReconnectedPeer {
     pub name: String,
     /// The peer URL at which the member responded; `None` if it did not respond.
     pub url: Option<String>,
 }
 
 /// Handles `kat-agent reconnect`: announces this node at `addresses` and at all known URLs.
-pub(crate) async fn carry_out(
+pub(crate) async fn handle_reconnect(
     local: &NodeContext,
     addresses: &[String],
 ) -> Result<Reconnection, Report> {
@@ -49,7 +49,7 @@ pub(crate) async fn carry_out(
     for address in addresses {
         given.extend(candidates(address, &ports)?);
     }
-    let contacts = round(local, given.clone()).await;
+    let contacts = announce_round(local, given.clone()).await;
     let tried: Vec<_> = contacts.iter().filter(|it| given.contains(&it.url)).collect();
     if !tried.iter().any(|it| it.member.as_ref().is_ok_and(|member| *member != me)) {
         return Err(not_found(addresses, &tried));
@@ -64,8 +64,8 @@ pub(crate) async fn carry_out(
     let others = members.iter().filter(|member| member.id != me.0);
     let mut nodes: Vec<_> = others
         .map(|member| match member.name.as_str() {
-            "" => Other { name: MemberId(member.id).to_string(), url: url_of(member.id) },
-            name => Other { name: name.to_owned(), url: url_of(member.id) },
+            "" => ReconnectedPeer { name: MemberId(member.id).to_string(), url: url_of(member.id) },
+            name => ReconnectedPeer { name: name.to_owned(), url: url_of(member.id) },
         })
         .collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));

@@ -13,14 +13,15 @@ use crate::context::node::NodeContext;
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// Returns the peer port route that receives address announcements.
-pub(crate) fn for_members() -> Router<NodeContext> {
+pub(crate) fn peer_router() -> Router<NodeContext> {
     let route = post(announcement).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX));
     Router::new().route(search::ROUTE, route)
 }
 
 /// Returns the admin socket route of `kat-agent reconnect`.
-pub(crate) fn for_commands() -> Router<NodeContext> {
-    let command = async |local, given: Vec<String>| reconnect::carry_out(&local, &given).await;
+pub(crate) fn admin_router() -> Router<NodeContext> {
+    let command =
+        async |local, given: Vec<String>| reconnect::handle_reconnect(&local, &given).await;
     Router::new().route(reconnect::ROUTE, post_json(command))
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn run(local: NodeContext) {
     let (mut searched, mut is_in_doubt) = (Instant::now(), true);
     loop {
         if is_in_doubt || !is_settled(&local) || searched.elapsed() >= CONFIRM_EVERY {
-            let contacts = round(&local, Vec::new()).await;
+            let contacts = announce_round(&local, Vec::new()).await;
             let verdicts: BTreeSet<_> =
                 contacts.iter().filter_map(|contact| contact.reply.reaches_sender).collect();
             is_in_doubt = verdicts.contains(&false) && !verdicts.contains(&true);
@@ -86,7 +86,7 @@ fn is_settled(local: &NodeContext) -> bool {
 }
 
 /// Announces this node at all known URLs and at `more`, and then at those that the replies name.
-pub(super) async fn round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
+pub(super) async fn announce_round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();
     let mut urls = more;
@@ -95,13 +95,17 @@ pub(super) async fn round(local: &NodeContext, more: Vec<String>) -> Vec<Contact
         urls.extend(local.peers.dialled_urls(MemberId(member.id)));
         urls.extend(member.peer_ur_ls.iter().cloned());
     }
-    let mut contacts = wave(local, &urls, &mut asked).await;
+    let mut contacts = announce_to_urls(local, &urls, &mut asked).await;
     let named: Vec<_> = contacts.iter().flat_map(|it| it.reply.others.iter().cloned()).collect();
-    contacts.extend(wave(local, &named, &mut asked).await);
+    contacts.extend(announce_to_urls(local, &named, &mut asked).await);
     contacts
 }
 
-async fn wave(local: &NodeContext, urls: &[String], asked: &mut BTreeSet<String>) -> Vec<Contact> {
+async fn announce_to_urls(
+    local: &NodeContext,
+    urls: &[String],
+    asked: &mut BTreeSet<String>,
+) -> Vec<Contact> {
     let new = usable(urls).filter(|url| asked.insert(url.clone())).take(WAVE_URLS_MAX);
     let new: Vec<String> = new.collect();
     join_all(new.into_iter().map(|url| announce(local, url))).await

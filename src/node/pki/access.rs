@@ -1,4 +1,5 @@
-//! [`Access`]: a running node's certificate ledger, stored on disk and enforced on its listeners.
+//! [`CertificateState`]: a running node's certificate ledger, stored on disk and enforced on its
+//! listeners.
 //!
 //! All changes to the node's `pki/` files go through one lock here. A revocation is enforced before
 //! it is written, and stays enforced if the write fails.
@@ -16,11 +17,11 @@ use tokio::sync::Notify;
 use super::authority::Subject;
 use super::bundle::{Bundle, Ca};
 use super::clients::record_of;
-use super::identity::Holder;
-use super::ledger::{Ledger, Phase, Progress, Step};
+use super::identity::CertificateKind;
+use super::ledger::{CertificateLedger, Phase, Progress, Step};
 use super::pki::{NodeTls, Pki, replace_key};
 use super::reports::{delete, retired_authority};
-use super::saved::{Saved, spooled};
+use super::saved::{AccessFile, spooled};
 use super::{rotation, signer, succession};
 use kat_server::errors::Report;
 use kat_server::process::may_block;
@@ -28,7 +29,7 @@ use kat_wire::api::{OnRevoked, Revocations};
 
 /// A running node's certificate ledger and `pki/` files. It enforces revocations, and performs
 /// renewals and CA rotation steps.
-pub(crate) struct Access {
+pub(crate) struct CertificateState {
     dir: PathBuf,
     state: Mutex<State>,
     revocations: Revocations,
@@ -44,19 +45,19 @@ pub(crate) struct Access {
 }
 
 struct State {
-    saved: Saved,
+    saved: AccessFile,
     is_written: bool,
 }
 
-impl Access {
+impl CertificateState {
     /// Reads the certificate ledger, and enforces its revocations on the node's TLS listeners.
-    pub(crate) fn open(dir: &Path, tls: Option<&NodeTls>) -> Access {
-        let read = Saved::read(dir).inspect_err(|Report { what, why, .. }| {
+    pub(crate) fn open(dir: &Path, tls: Option<&NodeTls>) -> CertificateState {
+        let read = AccessFile::read(dir).inspect_err(|Report { what, why, .. }| {
             let text = "the revocations are read from the store again";
             tracing::warn!(event = "ledger_damaged", why, "{what}: {text}");
         });
         let state = State { is_written: read.is_ok(), saved: read.unwrap_or_default() };
-        let access = Access {
+        let access = CertificateState {
             dir: dir.to_owned(),
             state: Mutex::new(state),
             revocations: Revocations::default(),
@@ -74,7 +75,7 @@ impl Access {
     }
 
     /// Returns a copy of the certificate ledger.
-    pub(crate) fn ledger(&self) -> Ledger {
+    pub(crate) fn ledger(&self) -> CertificateLedger {
         self.lock().saved.ledger.clone()
     }
 
@@ -85,7 +86,7 @@ impl Access {
 
     /// Applies `change` to the content of `access.json`, and writes the file. After an error the
     /// change is enforced, but not on disk.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Saved)) -> Result<(), Report> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut AccessFile)) -> Result<(), Report> {
         self.update_locked(&mut self.lock(), change)
     }
 
@@ -97,7 +98,7 @@ impl Access {
     fn update_locked(
         &self,
         state: &mut State,
-        change: impl FnOnce(&mut Saved),
+        change: impl FnOnce(&mut AccessFile),
     ) -> Result<(), Report> {
         let before = state.saved.clone();
         change(&mut state.saved);
@@ -113,13 +114,14 @@ impl Access {
         Ok(())
     }
 
-    fn enforce(&self, ledger: &Ledger) {
+    fn enforce(&self, ledger: &CertificateLedger) {
         let retired: Vec<_> = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok()).collect();
         let (revoked, removed) = (ledger.revoked.clone(), ledger.removed.clone());
         // Nodes of 0.2.0 compute the same hash.
         let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
         let replaced_keys = ledger.replaced_keys.clone();
-        let rules = Ledger { revoked, removed, replaced_keys, ..Ledger::default() };
+        let rules =
+            CertificateLedger { revoked, removed, replaced_keys, ..CertificateLedger::default() };
         self.revocations.set(move |certificate| {
             if rules.revokes(certificate) {
                 return Some("its certificate is revoked");
@@ -136,7 +138,7 @@ impl Access {
         let (files, mut records): (Vec<_>, Vec<_>) = spooled(&self.dir).into_iter().unzip();
         let mut seen = self.revocations.take_seen();
         let known = self.ledger().clients;
-        seen.retain(|it| Holder::of(it) == Holder::Client);
+        seen.retain(|it| CertificateKind::of(it) == CertificateKind::Client);
         seen.retain(|it| !known.contains_key(&hex::encode(it.serial())));
         if !seen.is_empty() {
             let bundle = Bundle::read(&self.dir)?;
@@ -233,7 +235,7 @@ impl Access {
     pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
         let mut state = self.lock();
         let key = Pki::open(&self.dir)?.node_key();
-        self.update_locked(&mut state, |Saved { ledger, .. }| {
+        self.update_locked(&mut state, |AccessFile { ledger, .. }| {
             let replaced = ledger.kept_keys(member).into_iter().filter(|old| *old != key);
             ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
             let Some(rotation) = &mut ledger.rotation else { return };
@@ -253,7 +255,7 @@ impl Access {
 
     /// Returns whether this node trusts a CA that `ledger` mentions, or the CA of the ledger's
     /// writer, whose key hash is `authority`.
-    pub(crate) fn shares_ca(&self, ledger: &Ledger, authority: &str) -> bool {
+    pub(crate) fn shares_ca(&self, ledger: &CertificateLedger, authority: &str) -> bool {
         let is_shared = |ca: &Ca| ca.key == authority || ledger.mentions(&ca.key);
         Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
     }

@@ -6,16 +6,20 @@
 use std::path::Path;
 
 use super::files::{PUBLIC, SECRET, read};
-use super::ledger::Ledger;
-use super::reports::{AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, write};
-use super::saved::{Saved, read_ledger};
+use super::ledger::CertificateLedger;
+use super::reports::{CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, NEXT_CA_KEY_FILE, write};
+use super::saved::{AccessFile, read_ledger};
 use kat_proto::kat::archive::Row;
 use kat_server::errors::{Kind, Report};
 
 /// The archived CA files with their modes, in the order of a restore. `ca.crt` comes last, because
 /// a node that has it creates no new CA.
-const FILES: [(&str, u32); 4] =
-    [(NEXT_KEY, SECRET), (AUTHORITY_KEY, SECRET), (EXPIRED, PUBLIC), (AUTHORITY, PUBLIC)];
+const FILES: [(&str, u32); 4] = [
+    (NEXT_CA_KEY_FILE, SECRET),
+    (CA_KEY_FILE, SECRET),
+    (EXPIRED_CA_FILE, PUBLIC),
+    (CA_CERT_FILE, PUBLIC),
+];
 const LEDGER: &str = "ledger.json";
 
 /// Reads the CA files and the ledger as archive rows; `None` if there is no CA, or if the files
@@ -27,7 +31,7 @@ pub(crate) fn for_archive(dir: &Path) -> Option<Vec<Row>> {
         for (name, _) in FILES {
             rows.extend(read(&dir.join(name)).ok()?.map(|text| row(name, text)));
         }
-        rows.last().filter(|last| last.key == AUTHORITY)?;
+        rows.last().filter(|last| last.key == CA_CERT_FILE)?;
         rows.push(row(LEDGER, serde_json::to_string(&read_ledger(dir).ok()?).ok()?));
         Some(rows)
     };
@@ -42,16 +46,16 @@ fn text(rows: &[Row], name: &str) -> Option<String> {
 /// Merges the archived revocations into the ledger in `dir`, and restores the archived CA unless
 /// `dir` has a CA.
 pub(crate) fn from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
-    let ledger = serde_json::from_str::<Ledger>(&text(rows, LEDGER).unwrap_or_default());
+    let ledger = serde_json::from_str::<CertificateLedger>(&text(rows, LEDGER).unwrap_or_default());
     let ledger = ledger.map_err(|why| {
         let fix = "restore with a new CA, from the file of: kat-agent archive restore --to FILE";
         let what = "the revocations in the archive cannot be read";
         Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
     })?;
-    let mut saved = Saved::read(dir).unwrap_or_default();
+    let mut saved = AccessFile::read(dir).unwrap_or_default();
     saved.ledger.merge(ledger);
     saved.write(dir)?;
-    if dir.join(AUTHORITY).exists() {
+    if dir.join(CA_CERT_FILE).exists() {
         return Ok(());
     }
     FILES.into_iter().try_for_each(|(name, mode)| {
@@ -75,7 +79,7 @@ mod tests {
         for rows in &timelines {
             from_archive(&folder.path().join("new"), rows).unwrap();
             let restored = for_archive(&folder.path().join("new")).unwrap();
-            assert_eq!(text(&restored, AUTHORITY_KEY), text(&timelines[0], AUTHORITY_KEY));
+            assert_eq!(text(&restored, CA_KEY_FILE), text(&timelines[0], CA_KEY_FILE));
         }
     }
 }

@@ -29,17 +29,17 @@ pub(crate) struct Subject {
 
 /// The current time, time of issue and lifetime of a new certificate, in seconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct CertificateTimes {
     pub(super) now: i64,
     /// The time of issue that revocations are compared with. It may be later than `now`.
     pub(super) issued: i64,
     pub(super) lifetime: i64,
 }
 
-impl Terms {
-    pub(super) fn of(subject: &Subject, now: Timestamp) -> Terms {
+impl CertificateTimes {
+    pub(super) fn of(subject: &Subject, now: Timestamp) -> CertificateTimes {
         let now = now.as_second();
-        Terms { now, issued: now, lifetime: i64::from(subject.days) * SECONDS_OF_DAY }
+        CertificateTimes { now, issued: now, lifetime: i64::from(subject.days) * SECONDS_OF_DAY }
     }
 }
 
@@ -50,7 +50,7 @@ impl Authority {
     /// Makes the certificate of a new CA, as PEM.
     pub(super) fn create(name: String, key: &KeyPair, now: Timestamp) -> Result<String, Error> {
         let subject = Subject { name, hosts: Vec::new(), days: AUTHORITY_DAYS };
-        let mut params = params(&subject, Terms::of(&subject, now))?;
+        let mut params = params(&subject, CertificateTimes::of(&subject, now))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages = Vec::new();
@@ -67,7 +67,7 @@ impl Authority {
         &self,
         subject: &Subject,
         key: &impl PublicKeyData,
-        terms: Terms,
+        terms: CertificateTimes,
     ) -> Result<String, Error> {
         Ok(params(subject, terms)?.signed_by(key, &self.0)?.pem())
     }
@@ -78,7 +78,7 @@ impl Authority {
         &self,
         request: &str,
         subject: &Subject,
-        terms: Terms,
+        terms: CertificateTimes,
     ) -> Result<String, Error> {
         let mut request = CertificateSigningRequestParams::from_pem(request)?;
         request.params = params(subject, terms)?;
@@ -98,7 +98,7 @@ pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
     hex::encode(Sha256::digest(key.der_bytes()))
 }
 
-fn params(subject: &Subject, terms: Terms) -> Result<CertificateParams, Error> {
+fn params(subject: &Subject, terms: CertificateTimes) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::identity::key_of;
-use super::reports::{AUTHORITY, bad_authority, require};
+use super::reports::{CA_CERT_FILE, bad_authority, require};
 use kat_server::errors::Report;
 use kat_wire::api::{BadTls, CertificateFacts};
 
@@ -34,7 +34,7 @@ pub(super) struct Bundle(pub(super) Vec<Ca>);
 impl Bundle {
     /// Reads `ca.crt` of a directory.
     pub(super) fn read(dir: &Path) -> Result<Bundle, Report> {
-        Bundle::parse(&require(&dir.join(AUTHORITY))?).map_err(|why| bad_authority(dir, &why))
+        Bundle::parse(&require(&dir.join(CA_CERT_FILE))?).map_err(|why| bad_authority(dir, &why))
     }
 
     pub(super) fn parse(text: &str) -> Result<Bundle, BadTls> {

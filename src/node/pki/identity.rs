@@ -9,27 +9,27 @@ use sha2::{Digest as _, Sha256};
 use kat_wire::api::CertificateFacts;
 
 /// A DNS name that is in every node certificate, and in no client certificate.
-pub(crate) const NODE_NAME: &str = "node.kat.internal";
+pub(crate) const NODE_DNS_NAME: &str = "node.kat.internal";
 
 /// How many seconds a certificate's validity is backdated, to allow for clock skew.
 pub(super) const BACKDATED_SECONDS: i64 = 3600;
 
 /// The prefix of kat's serial numbers. The time of issue follows in five bytes, then random bytes.
-const MARK: &[u8; 4] = b"kat1";
+const SERIAL_PREFIX: &[u8; 4] = b"kat1";
 const SERIAL_BYTES: usize = 20;
 
 /// Whether a certificate belongs to a node or to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum CertificateKind {
     Node,
     Client,
 }
 
-impl Holder {
-    pub(super) fn of(certificate: &CertificateFacts) -> Holder {
-        match certificate.hosts.iter().any(|host| host == NODE_NAME) {
-            true => Holder::Node,
-            false => Holder::Client,
+impl CertificateKind {
+    pub(super) fn of(certificate: &CertificateFacts) -> CertificateKind {
+        match certificate.hosts.iter().any(|host| host == NODE_DNS_NAME) {
+            true => CertificateKind::Node,
+            false => CertificateKind::Client,
         }
     }
 }
@@ -37,7 +37,7 @@ impl Holder {
 /// Creates a serial number that encodes the time of issue, in seconds since 1970.
 pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error> {
     let mut serial = [0; SERIAL_BYTES];
-    serial[..4].copy_from_slice(MARK);
+    serial[..4].copy_from_slice(SERIAL_PREFIX);
     serial[4..9].copy_from_slice(&issued.max(0).to_be_bytes()[3..]);
     getrandom::fill(&mut serial[9..])?;
     Ok(serial)
@@ -48,12 +48,12 @@ pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error
 /// be from another tool, so the start of its validity is used.
 pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
     let serial = certificate.serial();
-    if serial.len() == SERIAL_BYTES && serial.starts_with(MARK) {
+    if serial.len() == SERIAL_BYTES && serial.starts_with(SERIAL_PREFIX) {
         return serial[4..9].iter().fold(0, |time, byte| (time << 8) | i64::from(*byte));
     }
-    match Holder::of(certificate) {
-        Holder::Node => certificate.not_before.saturating_add(BACKDATED_SECONDS),
-        Holder::Client => certificate.not_before,
+    match CertificateKind::of(certificate) {
+        CertificateKind::Node => certificate.not_before.saturating_add(BACKDATED_SECONDS),
+        CertificateKind::Client => certificate.not_before,
     }
 }
 

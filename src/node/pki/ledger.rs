@@ -1,4 +1,5 @@
-//! [`Ledger`]: the issued and revoked certificates of a cluster, and the rotation of its CA.
+//! [`CertificateLedger`]: the issued and revoked certificates of a cluster, and the rotation of its
+//! CA.
 //!
 //! Every node has a copy in a file, and the store has one. Copies are merged, and a merge never
 //! undoes a revocation or a rotation step, whatever the order of the merges. So neither a deleted
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::bundle::Ca;
-use super::identity::{self, Holder};
+use super::identity::{self, CertificateKind};
 use kat_wire::api::CertificateFacts;
 
 /// The maximum number of client certificates in the ledger. Beyond it, those that expire first are
@@ -19,7 +20,7 @@ use kat_wire::api::CertificateFacts;
 const CLIENTS_MAX: usize = 1000;
 
 /// The clock skew, in seconds, allowed between a node's removal and a CA rotation right after it.
-const CLOCK_SECONDS: i64 = 2;
+const CLOCK_SKEW_SECONDS: i64 = 2;
 
 /// For how many seconds after an interrupted `rotate-ca` a new run resumes the same rotation.
 const REPEATED_WITHIN_SECONDS: i64 = 30 * 24 * 3600;
@@ -28,9 +29,9 @@ const REPEATED_WITHIN_SECONDS: i64 = 30 * 24 * 3600;
 /// Times are seconds since 1970, and keys are identified by their hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Ledger {
+pub(crate) struct CertificateLedger {
     /// Client certificates, by serial number.
-    pub(crate) clients: BTreeMap<String, Client>,
+    pub(crate) clients: BTreeMap<String, ClientRecord>,
     /// The revocations of `cert revoke`, by name.
     pub(crate) revoked: BTreeMap<String, Revocation>,
     /// The revocations of removed nodes, by member id.
@@ -50,7 +51,7 @@ pub(crate) struct Ledger {
 
 /// The ledger's entry for an issued client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Client {
+pub(crate) struct ClientRecord {
     pub(crate) name: String,
     pub(crate) issued: i64,
     pub(crate) expires: i64,
@@ -143,9 +144,9 @@ pub(crate) struct Progress {
     pub(crate) url: String,
 }
 
-impl Ledger {
+impl CertificateLedger {
     /// Merges another copy of the ledger into this one.
-    pub(crate) fn merge(&mut self, other: Ledger) {
+    pub(crate) fn merge(&mut self, other: CertificateLedger) {
         for (serial, client) in other.clients {
             self.record(serial, client);
         }
@@ -172,7 +173,7 @@ impl Ledger {
     }
 
     /// Adds a client certificate.
-    pub(crate) fn record(&mut self, serial: String, client: Client) {
+    pub(crate) fn record(&mut self, serial: String, client: ClientRecord) {
         let known = self.clients.entry(serial).or_insert_with(|| client.clone());
         if client > *known {
             *known = client;
@@ -209,9 +210,9 @@ impl Ledger {
     /// Whether a certificate is revoked.
     pub(crate) fn revokes(&self, certificate: &CertificateFacts) -> bool {
         let (name, issued) = (&certificate.common_name, identity::issued(certificate));
-        match Holder::of(certificate) {
-            Holder::Client => self.revokes_client(name, issued),
-            Holder::Node => {
+        match CertificateKind::of(certificate) {
+            CertificateKind::Client => self.revokes_client(name, issued),
+            CertificateKind::Node => {
                 let key = identity::key_of(certificate);
                 let covers = |it: &RemovedNode| {
                     it.name == *name && issued <= it.at && !it.spared.contains(&key)
@@ -284,11 +285,11 @@ impl Ledger {
     }
 
     /// The nodes that were removed after the newest CA was made, and so have had its key.
-    pub(crate) fn exposed_to(&self) -> Vec<String> {
+    pub(crate) fn removed_nodes_with_ca_key(&self) -> Vec<String> {
         let has_had_key = |id: &str, node: &RemovedNode| {
             let Some(rotation) = &self.rotation else { return true };
             // A node without a step left before the rotation, or joined after it.
-            rotation.step_of(id).is_some() || node.at > rotation.began + CLOCK_SECONDS
+            rotation.step_of(id).is_some() || node.at > rotation.began + CLOCK_SKEW_SECONDS
         };
         let nodes = self.removed.iter().filter(|(id, node)| has_had_key(id, node));
         nodes.map(|(_, node)| node.name.clone()).collect::<BTreeSet<_>>().into_iter().collect()
@@ -357,21 +358,21 @@ mod tests {
         Rotation::new(number, 0, old.to_owned(), new.to_owned())
     }
 
-    fn merged(copies: &[&Ledger]) -> Ledger {
-        let mut all = Ledger::default();
+    fn merged(copies: &[&CertificateLedger]) -> CertificateLedger {
+        let mut all = CertificateLedger::default();
         copies.iter().for_each(|copy| all.merge((*copy).clone()));
         all
     }
 
     #[test]
     fn copies_agree_in_any_order_and_keep_revocations() {
-        let [mut a, mut b] = [Ledger::default(), Ledger::default()];
+        let [mut a, mut b] = [CertificateLedger::default(), CertificateLedger::default()];
         a.revoke("alice", true, 100);
         b.revoke("alice", false, 50);
         a.merge_rotation(rotation(1, "first", "of a"));
         b.merge_rotation(rotation(1, "first", "of b"));
         let all = merged(&[&a, &b]);
-        assert_eq!(all, merged(&[&b, &Ledger::default(), &a, &b]));
+        assert_eq!(all, merged(&[&b, &CertificateLedger::default(), &a, &b]));
         assert!(all.revokes_client("alice", 100) && !all.revokes_client("bob", 1));
         assert!(!all.revokes_client("alice", all.issue_time("alice", 100)));
         assert_eq!(all.rotation.unwrap().new, "of b");
@@ -380,7 +381,10 @@ mod tests {
 
     #[test]
     fn a_rotation_waits_for_every_member_and_for_the_operator() {
-        let mut ledger = Ledger { rotation: Some(rotation(1, "old", "new")), ..Ledger::default() };
+        let mut ledger = CertificateLedger {
+            rotation: Some(rotation(1, "old", "new")),
+            ..CertificateLedger::default()
+        };
         let mut report = |member: &str, step, finishes| {
             let rotation = ledger.rotation.as_mut().unwrap();
             rotation.finishes = finishes;
@@ -400,7 +404,8 @@ mod tests {
         let done = Rotation { phase: Phase::Done, ..rotation(1, "old", "new") };
         assert!(!done.is_unreported(100), "release 0.2.0 has completed it");
         let awaited = Rotation { awaited: Some(100), ..done.clone() };
-        let mut ledger = Ledger { rotation: Some(awaited.clone()), ..Ledger::default() };
+        let mut ledger =
+            CertificateLedger { rotation: Some(awaited.clone()), ..CertificateLedger::default() };
         ledger.merge_rotation(done.clone());
         assert!(ledger.rotation.as_ref().unwrap().is_unreported(200));
         assert!(!awaited.is_unreported(100 + REPEATED_WITHIN_SECONDS));
@@ -411,9 +416,10 @@ mod tests {
 
     #[test]
     fn the_record_of_clients_is_bounded() {
-        let mut ledger = Ledger::default();
+        let mut ledger = CertificateLedger::default();
         for expires in 0..1010 {
-            let client = Client { name: "a".into(), issued: 0, expires, authority: String::new() };
+            let client =
+                ClientRecord { name: "a".into(), issued: 0, expires, authority: String::new() };
             ledger.record(expires.to_string(), client);
         }
         assert_eq!(ledger.clients.len(), CLIENTS_MAX);

@@ -14,7 +14,7 @@
 //! renew their own certificates, and after a lost quorum the cluster may recover from one of them.
 //! So a revocation does not stop a machine that has kept the key: only a new CA does.
 //!
-//! - All nodes have one name in common, [`NODE_NAME`], which no client's certificate has. So
+//! - All nodes have one name in common, [`NODE_DNS_NAME`], which no client's certificate has. So
 //!   nodes authenticate each other by certificate, regardless of their addresses.
 //! - A renewed certificate keeps its key, but no key passes from one CA to the next: a node shows
 //!   its certificate to every caller, so a stolen key is all that a thief needs.
@@ -38,14 +38,14 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
-pub(super) use access::Access;
+pub(super) use access::CertificateState;
 pub(super) use archived::{for_archive, from_archive};
 pub(super) use authority::Subject;
 pub(super) use bundle::Ca;
-pub(super) use clients::NewClient;
-pub(super) use identity::NODE_NAME;
-pub(super) use ledger::{Ledger, Phase, RemovedNode, Rotation, Step};
-pub(super) use pki::{NewNode, NodeTls, Pki, copy_certificates, hash_of, remove, retire};
+pub(super) use clients::NewClientCertificate;
+pub(super) use identity::NODE_DNS_NAME;
+pub(super) use ledger::{CertificateLedger, Phase, RemovedNode, Rotation, Step};
+pub(super) use pki::{JoiningNodeKey, NodeTls, Pki, copy_certificates, hash_of, remove, retire};
 pub(super) use reports::log_failure;
-pub(super) use saved::{KnownNode, Saved, read_ledger};
+pub(super) use saved::{AccessFile, KnownNode, read_ledger};
 pub(super) use succession::descendants;

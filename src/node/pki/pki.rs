@@ -16,16 +16,17 @@ use jiff::Timestamp;
 use rcgen::KeyPair;
 use sha2::{Digest as _, Sha256};
 
-use super::authority::{Subject, Terms, key_hash, requester};
+use super::authority::{CertificateTimes, Subject, key_hash, requester};
 use super::bundle::{Bundle, Ca};
 use super::files::{PUBLIC, SECRET, staged};
-use super::identity::{NODE_NAME, key_of};
+use super::identity::{NODE_DNS_NAME, key_of};
 use super::reports::{
-    ACCESS, AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, NODE, NODE_KEY, bad_request, delete,
-    log_failure, optional, require, unusable, write, write_all,
+    ACCESS_FILE, CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, NEXT_CA_KEY_FILE, NODE_CERT_FILE,
+    NODE_KEY_FILE, bad_request, delete, log_failure, read_optional, require, unusable, write,
+    write_all,
 };
-use super::saved::{Saved, spooled};
-use super::signer::{self, hash_of_key, key_in, signer};
+use super::saved::{AccessFile, spooled};
+use super::signer::{self, hash_of_key, read_or_create_key, signer};
 use kat_core::engine::pinned;
 use kat_proto::paths::unless_missing;
 use kat_server::errors::{Report, disk};
@@ -33,13 +34,13 @@ use kat_wire::api::{BadTls, CertificateFacts, ClientTls, Tls, TlsOptions};
 
 /// The files of a node with their modes, the most valuable first.
 const FILES: [(&str, u32); 7] = [
-    (NEXT_KEY, SECRET),
-    (AUTHORITY_KEY, SECRET),
-    (NODE_KEY, SECRET),
-    (AUTHORITY, PUBLIC),
-    (EXPIRED, PUBLIC),
-    (NODE, PUBLIC),
-    (ACCESS, PUBLIC),
+    (NEXT_CA_KEY_FILE, SECRET),
+    (CA_KEY_FILE, SECRET),
+    (NODE_KEY_FILE, SECRET),
+    (CA_CERT_FILE, PUBLIC),
+    (EXPIRED_CA_FILE, PUBLIC),
+    (NODE_CERT_FILE, PUBLIC),
+    (ACCESS_FILE, PUBLIC),
 ];
 
 /// A node's `pki/` directory, with its parsed node and CA certificates. Private keys stay on disk.
@@ -66,7 +67,7 @@ pub(crate) struct NodeTls {
 impl Pki {
     /// Reads the certificates of a node.
     pub(crate) fn open(dir: &Path) -> Result<Pki, Report> {
-        let (authority, path) = (signer::current(dir)?, dir.join(NODE));
+        let (authority, path) = (signer::current(dir)?, dir.join(NODE_CERT_FILE));
         let node = CertificateFacts::of_pem(require(&path)?.as_bytes());
         let node = node.map_err(|why| unusable(&path, &why))?;
         Ok(Pki { dir: dir.to_owned(), authority, node })
@@ -89,7 +90,7 @@ impl Pki {
         may_create: bool,
     ) -> Result<Pki, Report> {
         let now = Timestamp::now();
-        if may_create && !dir.join(AUTHORITY).exists() {
+        if may_create && !dir.join(CA_CERT_FILE).exists() {
             signer::create(dir, cluster, now)?;
         }
         if let Err(why) = signer::keep_valid(dir, now) {
@@ -136,7 +137,7 @@ impl Pki {
     fn may_keep_key(&self, subject: &Subject) -> bool {
         self.node.common_name == subject.name
             && self.node.is_signed_by(&self.authority.facts)
-            && hash_of_key(&self.dir.join(NODE_KEY)).is_none_or(|key| key == self.node_key())
+            && hash_of_key(&self.dir.join(NODE_KEY_FILE)).is_none_or(|key| key == self.node_key())
     }
 
     /// The CA that signs for this node.
@@ -176,7 +177,7 @@ impl Pki {
 
     /// The key of the CA as PEM, for a node that joins.
     pub(crate) fn authority_key(&self) -> Result<String, Report> {
-        require(&self.dir.join(AUTHORITY_KEY))
+        require(&self.dir.join(CA_KEY_FILE))
     }
 
     /// Signs a certificate for a certificate signing request, and returns it as PEM.
@@ -187,7 +188,7 @@ impl Pki {
     }
 
     /// Verifies a certificate signing request, and returns the hash of its public key.
-    pub(crate) fn requester(request: &str) -> Result<String, Report> {
+    pub(crate) fn request_key_hash(request: &str) -> Result<String, Report> {
         requester(request).map_err(|why| bad_request(&why))
     }
 
@@ -200,7 +201,7 @@ impl Pki {
         file: &Path,
     ) -> Result<ClientTls, Report> {
         let make = |why: rcgen::Error| unusable(dir, &why);
-        let key_file = dir.join(NODE_KEY);
+        let key_file = dir.join(NODE_KEY_FILE);
         let key = KeyPair::from_pem(&require(&key_file)?).map_err(make)?;
         let terms = terms(dir, subject, Timestamp::now());
         let certificate = signer(dir)?.sign(subject, &key, terms).map_err(make)?;
@@ -208,31 +209,31 @@ impl Pki {
         let options = TlsOptions {
             cert_file: file.to_owned(),
             key_file,
-            ca_file: Some(dir.join(AUTHORITY)),
+            ca_file: Some(dir.join(CA_CERT_FILE)),
             ..TlsOptions::default()
         };
         let tls = ClientTls::new(&options).map_err(|why| unusable(dir, &why))?;
-        Ok(tls.for_name(NODE_NAME))
+        Ok(tls.for_name(NODE_DNS_NAME))
     }
 
     /// The files with which clients on this machine connect over TLS: the CA, a certificate and
     /// its key.
     pub(crate) fn client_files(dir: &Path) -> [PathBuf; 3] {
-        [AUTHORITY, NODE, NODE_KEY].map(|name| dir.join(name))
+        [CA_CERT_FILE, NODE_CERT_FILE, NODE_KEY_FILE].map(|name| dir.join(name))
     }
 
     /// TLS for the connections of the node.
     pub(crate) fn tls(&self) -> Result<NodeTls, Report> {
         let clients = TlsOptions {
-            cert_file: self.dir.join(NODE),
-            key_file: self.dir.join(NODE_KEY),
-            ca_file: Some(self.dir.join(AUTHORITY)),
+            cert_file: self.dir.join(NODE_CERT_FILE),
+            key_file: self.dir.join(NODE_KEY_FILE),
+            ca_file: Some(self.dir.join(CA_CERT_FILE)),
             client_cert_auth: true,
             rejection: "rejected connection of a client",
             ..TlsOptions::default()
         };
         let members = TlsOptions {
-            allowed_hosts: vec![NODE_NAME.to_owned()],
+            allowed_hosts: vec![NODE_DNS_NAME.to_owned()],
             rejection: "rejected connection of a member",
             ..clients.clone()
         };
@@ -244,7 +245,7 @@ impl Pki {
         };
         let load = || -> Result<NodeTls, BadTls> {
             Ok(NodeTls {
-                others: ClientTls::new(&members)?.for_name(NODE_NAME),
+                others: ClientTls::new(&members)?.for_name(NODE_DNS_NAME),
                 clients: Tls::new(clients)?,
                 members: Tls::new(members)?,
                 joining: Tls::new(joining)?,
@@ -255,28 +256,28 @@ impl Pki {
 }
 
 /// The key of a node that joins, before it has a certificate.
-pub(crate) struct NewNode {
+pub(crate) struct JoiningNodeKey {
     key: KeyPair,
 }
 
-impl NewNode {
+impl JoiningNodeKey {
     /// Reuses the key of an earlier join attempt under the same CA, or generates a key. Writes
     /// nothing.
-    pub(crate) fn begin(dir: &Path, authority: &str) -> Result<NewNode, Report> {
-        let path = dir.join(NODE_KEY);
-        let known = optional(&path)?;
+    pub(crate) fn begin(dir: &Path, authority: &str) -> Result<JoiningNodeKey, Report> {
+        let path = dir.join(NODE_KEY_FILE);
+        let known = read_optional(&path)?;
         let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
         let known = known.filter(|_| signer::current(dir).is_ok_and(|ours| ours.key == theirs.key));
         let key = match known.and_then(|text| KeyPair::from_pem(&text).ok()) {
             Some(key) => key,
             None => KeyPair::generate().map_err(|why| unusable(&path, &why))?,
         };
-        Ok(NewNode { key })
+        Ok(JoiningNodeKey { key })
     }
 
     /// Generates a new key, without reusing that of an earlier join attempt.
-    pub(crate) fn fresh() -> Option<NewNode> {
-        KeyPair::generate().ok().map(|key| NewNode { key })
+    pub(crate) fn fresh() -> Option<JoiningNodeKey> {
+        KeyPair::generate().ok().map(|key| JoiningNodeKey { key })
     }
 
     /// Returns the hash of the node's public key, by which the cluster recognises the node.
@@ -296,16 +297,16 @@ impl NewNode {
     pub(crate) fn write_key(&self, dir: &Path, authority: &str) -> Result<(), Report> {
         // A certificate of the same CA differs if one of the nodes has renewed it.
         let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
-        let known = optional(&dir.join(AUTHORITY))?;
+        let known = read_optional(&dir.join(CA_CERT_FILE))?;
         let is_same = signer::current(dir).is_ok_and(|ours| ours.key == theirs.key);
         if known.is_some() && !is_same {
             set_aside(dir).map_err(|why| disk("move files in", dir, &why))?;
         }
-        write(&dir.join(NODE_KEY), &self.key.serialize_pem(), SECRET)?;
+        write(&dir.join(NODE_KEY_FILE), &self.key.serialize_pem(), SECRET)?;
         let kept = known.filter(|_| is_same).and_then(|text| Bundle::parse(&text).ok());
         let others = kept.into_iter().flat_map(|it| it.0).filter(|ca| ca.key != theirs.key);
         let bundle = Bundle(std::iter::once(theirs.clone()).chain(others).collect());
-        write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
+        write(&dir.join(CA_CERT_FILE), &bundle.pem(), PUBLIC)
     }
 
     /// Writes the node certificate and the CA's private key that the cluster has sent.
@@ -315,22 +316,22 @@ impl NewNode {
         certificate: &str,
         authority_key: &str,
     ) -> Result<(), Report> {
-        write(&dir.join(AUTHORITY_KEY), authority_key, SECRET)?;
-        write(&dir.join(NODE), certificate, PUBLIC)
+        write(&dir.join(CA_KEY_FILE), authority_key, SECRET)?;
+        write(&dir.join(NODE_CERT_FILE), certificate, PUBLIC)
     }
 }
 
 /// The SHA-256 of a certificate, which is read as PEM.
 pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
     let facts = CertificateFacts::of_pem(certificate.as_bytes());
-    let facts = facts.map_err(|why| unusable(Path::new(AUTHORITY), &why))?;
+    let facts = facts.map_err(|why| unusable(Path::new(CA_CERT_FILE), &why))?;
     Ok(hex::encode(Sha256::digest(&facts.der)))
 }
 
 /// Copies the keys, certificates and ledger of a node, skipping the files that do not exist.
 pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
     for (name, mode) in FILES {
-        if let Some(text) = optional(&from.join(name))? {
+        if let Some(text) = read_optional(&from.join(name))? {
             write(&to.join(name), &text, mode)?;
         }
     }
@@ -372,8 +373,8 @@ pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(),
     if !Pki::open(dir).is_ok_and(|pki| pki.may_keep_key(subject)) {
         return replace_key(dir, subject, now);
     }
-    let certificate = sign(dir, subject, &key_in(&dir.join(NODE_KEY))?, now)?;
-    write(&dir.join(NODE), &certificate, PUBLIC)?;
+    let certificate = sign(dir, subject, &read_or_create_key(&dir.join(NODE_KEY_FILE))?, now)?;
+    write(&dir.join(NODE_CERT_FILE), &certificate, PUBLIC)?;
     log_certificate(dir, subject);
     Ok(())
 }
@@ -383,7 +384,7 @@ pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(),
 pub(super) fn replace_key(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
     let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
     let (certificate, key) = (sign(dir, subject, &key, now)?, key.serialize_pem());
-    let (key_file, cert_file) = (dir.join(NODE_KEY), dir.join(NODE));
+    let (key_file, cert_file) = (dir.join(NODE_KEY_FILE), dir.join(NODE_CERT_FILE));
     write_all(dir, &[(&key_file, &key, SECRET), (&cert_file, &certificate, PUBLIC)])?;
     log_certificate(dir, subject);
     Ok(())
@@ -391,18 +392,21 @@ pub(super) fn replace_key(dir: &Path, subject: &Subject, now: Timestamp) -> Resu
 
 fn sign(dir: &Path, subject: &Subject, key: &KeyPair, now: Timestamp) -> Result<String, Report> {
     let certificate = signer(dir)?.sign(subject, key, terms(dir, subject, now));
-    certificate.map_err(|why| unusable(&dir.join(NODE), &why))
+    certificate.map_err(|why| unusable(&dir.join(NODE_CERT_FILE), &why))
 }
 
 fn log_certificate(dir: &Path, subject: &Subject) {
-    let (path, days) = (dir.join(NODE).display().to_string(), subject.days);
+    let (path, days) = (dir.join(NODE_CERT_FILE).display().to_string(), subject.days);
     tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
 }
 
 /// Returns the times for a new node certificate, issued after every revocation of its name.
-fn terms(dir: &Path, subject: &Subject, now: Timestamp) -> Terms {
-    let ledger = Saved::read(dir).unwrap_or_default().ledger;
-    Terms { issued: ledger.issue_time(&subject.name, now.as_second()), ..Terms::of(subject, now) }
+fn terms(dir: &Path, subject: &Subject, now: Timestamp) -> CertificateTimes {
+    let ledger = AccessFile::read(dir).unwrap_or_default().ledger;
+    CertificateTimes {
+        issued: ledger.issue_time(&subject.name, now.as_second()),
+        ..CertificateTimes::of(subject, now)
+    }
 }
 
 #[cfg(test)]
@@ -431,7 +435,7 @@ mod tests {
         assert_eq!(second.authority_hash(), first.authority_hash());
         assert_eq!(second.node.hosts, ["a", "b"]);
         second.tls().unwrap();
-        for name in [AUTHORITY_KEY, NODE_KEY] {
+        for name in [CA_KEY_FILE, NODE_KEY_FILE] {
             let mode = fs::metadata(dir.join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
@@ -442,12 +446,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (dir, owner) = (folder.path(), subject(&["a"]));
         Pki::prepare(dir, "home", &owner, true).unwrap();
-        for name in [AUTHORITY_KEY, AUTHORITY] {
+        for name in [CA_KEY_FILE, CA_CERT_FILE] {
             let whole = fs::read(dir.join(name)).unwrap();
             fs::write(dir.join(name), &whole[..whole.len() / 2]).unwrap();
             let report = renew(dir, &owner, Timestamp::now()).unwrap_err();
             assert!(report.fix.starts_with("copy ca.crt and ca.key from another node"), "{report}");
-            if name == AUTHORITY {
+            if name == CA_CERT_FILE {
                 assert_eq!(Pki::open(dir).unwrap_err().fix, report.fix);
             }
             fs::write(dir.join(name), whole).unwrap();
@@ -478,19 +482,19 @@ mod tests {
         let pki = Pki::prepare(&first, "home", &subject(&["a"]), true).unwrap();
         // The second node was in another cluster before.
         Pki::prepare(&second, "garden", &subject(&["b"]), true).unwrap();
-        let node = NewNode::begin(&second, &pki.authority().unwrap()).unwrap();
+        let node = JoiningNodeKey::begin(&second, &pki.authority().unwrap()).unwrap();
         let request = node.request().unwrap();
-        assert_eq!(Pki::requester(&request).unwrap(), node.id());
-        let certificate = pki.sign_request(&request, &subject(&["b", NODE_NAME])).unwrap();
+        assert_eq!(Pki::request_key_hash(&request).unwrap(), node.id());
+        let certificate = pki.sign_request(&request, &subject(&["b", NODE_DNS_NAME])).unwrap();
         node.write_key(&second, &pki.authority().unwrap()).unwrap();
         node.write_certificate(&second, &certificate, &pki.authority_key().unwrap()).unwrap();
-        let again = NewNode::begin(&second, &pki.authority().unwrap()).unwrap();
+        let again = JoiningNodeKey::begin(&second, &pki.authority().unwrap()).unwrap();
         assert_eq!(again.id(), node.id(), "it can go on");
         let joined = Pki::open(&second).unwrap();
         assert_eq!(joined.authority_hash(), pki.authority_hash());
         assert!(joined.node.is_signed_by(&pki.authority.facts));
         joined.tls().unwrap();
-        assert!(Pki::requester("nonsense").is_err());
+        assert!(Pki::request_key_hash("nonsense").is_err());
         remove(&second).unwrap();
         assert!(Pki::open(&second).is_err() && second.exists(), "the old files stay");
     }

@@ -7,16 +7,16 @@ use kat_core::engine::pinned;
 use kat_proto::paths::unless_missing;
 use kat_server::errors::{Kind, Report, disk, quoted};
 
-pub(super) const AUTHORITY: &str = "ca.crt";
-pub(super) const AUTHORITY_KEY: &str = "ca.key";
-pub(super) const NEXT_KEY: &str = "ca-next.key";
-pub(super) const EXPIRED: &str = "ca-expired.crt";
-pub(super) const NODE: &str = "node.crt";
-pub(super) const NODE_KEY: &str = "node.key";
-pub(super) const ACCESS: &str = "access.json";
+pub(super) const CA_CERT_FILE: &str = "ca.crt";
+pub(super) const CA_KEY_FILE: &str = "ca.key";
+pub(super) const NEXT_CA_KEY_FILE: &str = "ca-next.key";
+pub(super) const EXPIRED_CA_FILE: &str = "ca-expired.crt";
+pub(super) const NODE_CERT_FILE: &str = "node.crt";
+pub(super) const NODE_KEY_FILE: &str = "node.key";
+pub(super) const ACCESS_FILE: &str = "access.json";
 
 /// Reads a file; `None` if it does not exist.
-pub(super) fn optional(path: &Path) -> Result<Option<String>, Report> {
+pub(super) fn read_optional(path: &Path) -> Result<Option<String>, Report> {
     read(path).map_err(|why| disk("read", path, &why))
 }
 
@@ -35,7 +35,7 @@ pub(super) fn write_all(dir: &Path, files: &[(&Path, &str, u32)]) -> Result<(), 
 }
 
 pub(super) fn require(path: &Path) -> Result<String, Report> {
-    optional(path)?.ok_or_else(|| missing(path))
+    read_optional(path)?.ok_or_else(|| missing(path))
 }
 
 /// Logs that the certificate of this node is not renewed.
@@ -64,7 +64,7 @@ pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
 pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
     let what = format!("the CA in {} cannot be used", dir.display());
     let fix = format!(
-        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node, or from a backup, into {}, and \
+        "copy {CA_CERT_FILE} and {CA_KEY_FILE} from another node, or from a backup, into {}, and \
          restart",
         quoted(dir)
     );
@@ -76,7 +76,7 @@ pub(super) fn retired_authority(dir: &Path) -> Report {
     let what =
         format!("the CA in {} was replaced, and its certificates are refused", dir.display());
     let fix = format!(
-        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node into {}, and restart",
+        "copy {CA_CERT_FILE} and {CA_KEY_FILE} from another node into {}, and restart",
         quoted(dir)
     );
     Kind::CERTIFICATES.report(what, fix)

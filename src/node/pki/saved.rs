@@ -1,4 +1,4 @@
-//! [`Saved`]: the content of `access.json`, and the spool files that commands write beside it.
+//! [`AccessFile`]: the content of `access.json`, and the spool files that commands write beside it.
 //!
 //! Only the running node writes `access.json`. `kat-agent cert` also works while the node is
 //! stopped, so it writes a spool file for each certificate, which the node adds to the ledger.
@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::files::PUBLIC;
-use super::ledger::{Client, Ledger};
-use super::reports::{ACCESS, optional, write};
+use super::ledger::{CertificateLedger, ClientRecord};
+use super::reports::{ACCESS_FILE, read_optional, write};
 use kat_server::errors::{Kind, Report};
 
 /// The name prefix of the spool files, each of which records one issued client certificate.
-const SPOOLED: &str = "issued-";
+const SPOOL_FILE_PREFIX: &str = "issued-";
 
 /// The content of a node's `access.json`: the certificate ledger, and the members that it has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Saved {
-    pub(crate) ledger: Ledger,
+pub(crate) struct AccessFile {
+    pub(crate) ledger: CertificateLedger,
     /// The id of the raft cluster to which `members` belong.
     pub(crate) cluster: String,
     /// The members that this node has seen, by id. The store forgets the name of a removed one.
@@ -41,11 +41,11 @@ pub(crate) struct KnownNode {
     pub(crate) key: Option<String>,
 }
 
-impl Saved {
+impl AccessFile {
     /// Reads `access.json`. A missing file gives the empty state.
-    pub(crate) fn read(dir: &Path) -> Result<Saved, Report> {
-        let path = dir.join(ACCESS);
-        let Some(text) = optional(&path)? else { return Ok(Saved::default()) };
+    pub(crate) fn read(dir: &Path) -> Result<AccessFile, Report> {
+        let path = dir.join(ACCESS_FILE);
+        let Some(text) = read_optional(&path)? else { return Ok(AccessFile::default()) };
         serde_json::from_str(&text).map_err(|why| {
             let what = format!("{} is damaged", path.display());
             let fix = "start this node: it writes the file again, from the copy in the store";
@@ -55,16 +55,16 @@ impl Saved {
 
     pub(super) fn write(&self, dir: &Path) -> Result<(), Report> {
         let text = serde_json::to_string_pretty(self).expect("the state is plain data");
-        write(&dir.join(ACCESS), &text, PUBLIC)
+        write(&dir.join(ACCESS_FILE), &text, PUBLIC)
     }
 }
 
 /// Reads the ledger for a command, including the spooled certificates that the node has not added
 /// yet.
-pub(crate) fn read_ledger(dir: &Path) -> Result<Ledger, Report> {
+pub(crate) fn read_ledger(dir: &Path) -> Result<CertificateLedger, Report> {
     // Read the spool files first: the node deletes one only after it has written the ledger.
     let records = spooled(dir);
-    let mut ledger = Saved::read(dir)?.ledger;
+    let mut ledger = AccessFile::read(dir)?.ledger;
     for (_, (serial, client)) in records {
         ledger.record(serial, client);
     }
@@ -72,17 +72,17 @@ pub(crate) fn read_ledger(dir: &Path) -> Result<Ledger, Report> {
 }
 
 /// Writes a spool file for an issued client certificate, which the running node adds to the ledger.
-pub(super) fn spool(dir: &Path, serial: &str, client: &Client) -> Result<(), Report> {
+pub(super) fn spool(dir: &Path, serial: &str, client: &ClientRecord) -> Result<(), Report> {
     let text = serde_json::to_string(&(serial, client)).expect("a record is plain data");
-    write(&dir.join(format!("{SPOOLED}{serial}.json")), &text, PUBLIC)
+    write(&dir.join(format!("{SPOOL_FILE_PREFIX}{serial}.json")), &text, PUBLIC)
 }
 
 /// Reads the spool files. Returns each file's path, with the certificate's serial number and ledger
 /// entry.
-pub(super) fn spooled(dir: &Path) -> Vec<(PathBuf, (String, Client))> {
+pub(super) fn spooled(dir: &Path) -> Vec<(PathBuf, (String, ClientRecord))> {
     let record = |entry: fs::DirEntry| {
-        entry.file_name().to_str()?.strip_prefix(SPOOLED)?.strip_suffix(".json")?;
-        let text = optional(&entry.path()).ok()??;
+        entry.file_name().to_str()?.strip_prefix(SPOOL_FILE_PREFIX)?.strip_suffix(".json")?;
+        let text = read_optional(&entry.path()).ok()??;
         Some((entry.path(), serde_json::from_str(&text).ok()?))
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(record).collect()

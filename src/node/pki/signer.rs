@@ -12,7 +12,8 @@ use super::authority::{Authority, SECONDS_OF_DAY, key_hash};
 use super::bundle::{Bundle, Ca};
 use super::files::{PUBLIC, SECRET};
 use super::reports::{
-    AUTHORITY, AUTHORITY_KEY, EXPIRED, bad_authority, delete, optional, require, unusable, write,
+    CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, bad_authority, delete, read_optional, require,
+    unusable, write,
 };
 use kat_server::errors::{Kind, Report};
 
@@ -23,25 +24,26 @@ const LEFT_SECONDS_MIN: i64 = SECONDS_OF_DAY;
 /// Returns the CA whose key is `ca.key`, or the first CA in `ca.crt` if that key cannot be read.
 pub(super) fn current(dir: &Path) -> Result<Ca, Report> {
     let bundle = Bundle::read(dir)?;
-    let own = hash_of_key(&dir.join(AUTHORITY_KEY)).and_then(|key| bundle.find(&key));
+    let own = hash_of_key(&dir.join(CA_KEY_FILE)).and_then(|key| bundle.find(&key));
     Ok(own.unwrap_or(&bundle.0[0]).clone())
 }
 
 /// Returns the public key hash of the key pair in a file; `None` if it is missing or invalid.
 pub(super) fn hash_of_key(path: &Path) -> Option<String> {
-    Some(key_hash(&KeyPair::from_pem(&optional(path).ok()??).ok()?))
+    Some(key_hash(&KeyPair::from_pem(&read_optional(path).ok()??).ok()?))
 }
 
 /// The CA that signs for nodes.
 pub(super) fn signer(dir: &Path) -> Result<Authority, Report> {
-    Ok(signer_with(dir, AUTHORITY_KEY)?.0)
+    Ok(signer_with(dir, CA_KEY_FILE)?.0)
 }
 
 /// Returns the signer and the certificate of the CA whose private key is in `key_file`.
 pub(super) fn signer_with(dir: &Path, key_file: &str) -> Result<(Authority, Ca), Report> {
     let (bundle, key) = (Bundle::read(dir)?, require(&dir.join(key_file))?);
     let pair = KeyPair::from_pem(&key).map_err(|why| bad_authority(dir, &why))?;
-    let other = || bad_authority(dir, &format!("{key_file} is not the key of a CA in {AUTHORITY}"));
+    let other =
+        || bad_authority(dir, &format!("{key_file} is not the key of a CA in {CA_CERT_FILE}"));
     let ca = bundle.find(&key_hash(&pair)).ok_or_else(other)?;
     let authority = Authority::read(&ca.pem, &key).map_err(|why| bad_authority(dir, &why))?;
     Ok((authority, ca.clone()))
@@ -49,7 +51,7 @@ pub(super) fn signer_with(dir: &Path, key_file: &str) -> Result<(Authority, Ca),
 
 /// Creates the CA of a new cluster.
 pub(super) fn create(dir: &Path, cluster: &str, now: Timestamp) -> Result<(), Report> {
-    let (key, path) = (key_in(&dir.join(AUTHORITY_KEY))?, dir.join(AUTHORITY));
+    let (key, path) = (read_or_create_key(&dir.join(CA_KEY_FILE))?, dir.join(CA_CERT_FILE));
     let certificate = Authority::create(format!("kat cluster {cluster}"), &key, now);
     write(&path, &certificate.map_err(|why| unusable(&path, &why))?, PUBLIC)?;
     let path = dir.display().to_string();
@@ -58,8 +60,8 @@ pub(super) fn create(dir: &Path, cluster: &str, now: Timestamp) -> Result<(), Re
 }
 
 /// Reads a key, or makes one if there is none.
-pub(super) fn key_in(path: &Path) -> Result<KeyPair, Report> {
-    if let Some(text) = optional(path)? {
+pub(super) fn read_or_create_key(path: &Path) -> Result<KeyPair, Report> {
+    if let Some(text) = read_optional(path)? {
         return KeyPair::from_pem(&text).map_err(|why| unusable(path, &why));
     }
     let key = KeyPair::generate().map_err(|why| unusable(path, &why))?;
@@ -69,7 +71,7 @@ pub(super) fn key_in(path: &Path) -> Result<KeyPair, Report> {
 
 /// The original certificate of a CA that this node has renewed.
 pub(super) fn original(dir: &Path, ca: &Ca) -> Option<Ca> {
-    let original = Ca::parse(&optional(&dir.join(EXPIRED)).ok()??).ok()?;
+    let original = Ca::parse(&read_optional(&dir.join(EXPIRED_CA_FILE)).ok()??).ok()?;
     (original.key == ca.key).then_some(original)
 }
 
@@ -82,14 +84,14 @@ pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
     let original = original(dir, &ca);
     if let Some(original) = original.as_ref().filter(|it| is_valid_at(it, now)) {
         put_first(dir, original)?;
-        return delete(&dir.join(EXPIRED));
+        return delete(&dir.join(EXPIRED_CA_FILE));
     }
     if is_valid_at(&ca, now) {
         return Ok(());
     }
     let renewed = sign_again(dir, &ca, now)?;
     if original.is_none() {
-        write(&dir.join(EXPIRED), &ca.pem, PUBLIC)?;
+        write(&dir.join(EXPIRED_CA_FILE), &ca.pem, PUBLIC)?;
     }
     put_first(dir, &renewed)?;
     let (event, valid) = ("ca_renewed", validity(&ca));
@@ -113,11 +115,11 @@ fn sign_again(dir: &Path, ca: &Ca, now: Timestamp) -> Result<Ca, Report> {
         let fix = format!(
             "check the clock; or sign the CA's certificate again with its issuer, and put it \
              into {} on every node",
-            dir.join(AUTHORITY).display()
+            dir.join(CA_CERT_FILE).display()
         );
         Kind::CERTIFICATES.report(what, fix).because(why)
     };
-    let key = require(&dir.join(AUTHORITY_KEY))?;
+    let key = require(&dir.join(CA_KEY_FILE))?;
     let key = KeyPair::from_pem(&key).map_err(|why| failed(&why))?;
     let pem = Authority::create(ca.facts.common_name.clone(), &key, now);
     let renewed = Ca::parse(&pem.map_err(|why| failed(&why))?).map_err(|why| failed(&why))?;
@@ -132,7 +134,7 @@ fn put_first(dir: &Path, ca: &Ca) -> Result<(), Report> {
     let mut bundle = Bundle::read(dir)?;
     bundle.0.retain(|other| other.key != ca.key);
     bundle.0.insert(0, ca.clone());
-    write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
+    write(&dir.join(CA_CERT_FILE), &bundle.pem(), PUBLIC)
 }
 
 /// Formats a CA's validity period for a message.

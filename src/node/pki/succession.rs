@@ -13,10 +13,10 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use rcgen::KeyPair;
 
-use super::authority::{Subject, Terms};
+use super::authority::{CertificateTimes, Subject};
 use super::bundle::Ca;
 use super::identity::key_of;
-use super::ledger::Ledger;
+use super::ledger::CertificateLedger;
 use super::rotation::key_of_new;
 use super::signer::{current, signer};
 use kat_wire::api::CertificateFacts;
@@ -30,7 +30,7 @@ const ENDORSEMENTS_MAX: usize = 256;
 
 /// Signs an endorsement of the new CA with the old CA, if the ledger has none and this node has
 /// both keys. Returns the new CA's certificate and the endorsement, both as PEM.
-pub(super) fn endorse(dir: &Path, ledger: &Ledger) -> Option<(String, String)> {
+pub(super) fn endorse(dir: &Path, ledger: &CertificateLedger) -> Option<(String, String)> {
     let rotation =
         ledger.rotation.as_ref().filter(|it| !ledger.successors.contains_key(&it.new))?;
     let (old, new) = (Ca::parse(&rotation.old).ok()?, Ca::parse(&rotation.new).ok()?);
@@ -40,7 +40,8 @@ pub(super) fn endorse(dir: &Path, ledger: &Ledger) -> Option<(String, String)> {
     let key = KeyPair::from_pem(&key_of_new(dir, &new).ok()??).ok()?;
     let name = SUCCESSOR_NAME.to_owned();
     let subject = Subject { hosts: vec![name.clone()], name, days: 0 };
-    let terms = Terms { lifetime: -1, ..Terms::of(&subject, Timestamp::now()) };
+    let terms =
+        CertificateTimes { lifetime: -1, ..CertificateTimes::of(&subject, Timestamp::now()) };
     Some((rotation.new.clone(), signer(dir).ok()?.sign(&subject, &key, terms).ok()?))
 }
 

@@ -1,8 +1,8 @@
 //! Random sequences of rotations, revocations, removals, recoveries and restores, with nodes off.
 //!
-//! A node is a real directory with its [`Access`]; the store is one ledger. A thief copies the
-//! files of nodes and clients, keeps connections open, and sees every certificate that a node
-//! shows. After each step, real handshakes check that no node lets in what was locked out.
+//! A node is a real directory with its [`CertificateState`]; the store is one ledger. A thief
+//! copies the files of nodes and clients, keeps connections open, and sees every certificate that a
+//! node shows. After each step, real handshakes check that no node lets in what was locked out.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,10 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 
 use super::ledger::{Phase, Step};
-use super::{Access, Ledger, NODE_NAME, NewClient, NewNode, NodeTls, Pki, RemovedNode, Subject};
+use super::{
+    CertificateLedger, CertificateState, JoiningNodeKey, NODE_DNS_NAME, NewClientCertificate,
+    NodeTls, Pki, RemovedNode, Subject,
+};
 use super::{copy_certificates, descendants};
 use kat_wire::api::{ClientTls, TlsOptions};
 use kat_wire::net::tls::Verdict;
@@ -23,7 +26,7 @@ const SEEDS: u64 = 24;
 const STEPS: usize = 24;
 
 fn subject(name: &str) -> Subject {
-    Subject { name: name.to_owned(), hosts: vec![NODE_NAME.to_owned()], days: 90 }
+    Subject { name: name.to_owned(), hosts: vec![NODE_DNS_NAME.to_owned()], days: 90 }
 }
 
 struct Node {
@@ -31,7 +34,7 @@ struct Node {
     id: String,
     dir: PathBuf,
     tls: NodeTls,
-    access: Access,
+    access: CertificateState,
     is_up: bool,
 }
 
@@ -41,7 +44,7 @@ type Connection = Box<dyn FnMut() -> bool>;
 impl Node {
     fn start(name: &str, id: String, dir: PathBuf) -> Node {
         let tls = Pki::prepare(&dir, "home", &subject(name), true).unwrap().tls().unwrap();
-        let access = Access::open(&dir, Some(&tls));
+        let access = CertificateState::open(&dir, Some(&tls));
         Node { name: name.to_owned(), id, dir, tls, access, is_up: true }
     }
 
@@ -79,7 +82,7 @@ struct Loot {
 /// A copy of the ledger, and the revocations and retired CAs that it must know.
 #[derive(Clone, Default)]
 struct Known {
-    ledger: Ledger,
+    ledger: CertificateLedger,
     revocations: BTreeSet<usize>,
     retired: BTreeSet<String>,
 }
@@ -182,7 +185,7 @@ impl World {
     async fn issue(&mut self) {
         let (name, cert, key) = (format!("client-{}", self.below(2)), self.path(), self.path());
         let owner = Subject { hosts: Vec::new(), ..subject(&name) };
-        let new = NewClient::sign(&self.nodes[0].dir, &owner, None).unwrap();
+        let new = NewClientCertificate::sign(&self.nodes[0].dir, &owner, None).unwrap();
         fs::write(&cert, &new.certificate).unwrap();
         fs::write(&key, &new.key).unwrap();
         let record = new.record.clone();
@@ -191,7 +194,7 @@ impl World {
     }
 
     /// Changes the ledger so that the present certificates of a name are revoked.
-    fn revoke(&mut self, name: &str, change: impl FnOnce(&mut Ledger, i64)) {
+    fn revoke(&mut self, name: &str, change: impl FnOnce(&mut CertificateLedger, i64)) {
         self.count += 1;
         let now = Timestamp::now().as_second();
         self.nodes[0].access.update(|saved| change(&mut saved.ledger, now)).unwrap();
@@ -214,7 +217,7 @@ impl World {
             access.begin_rotation("home").unwrap();
         }
         self.settle();
-        let finish = |saved: &mut super::Saved| {
+        let finish = |saved: &mut super::AccessFile| {
             saved.ledger.rotation.iter_mut().for_each(|rotation| rotation.finishes |= finishes);
         };
         self.nodes[0].access.update(finish).unwrap();
@@ -226,7 +229,7 @@ impl World {
         let (dir, name) = (self.former.pop().unwrap_or(fresh), format!("node-{}", self.count));
         let pki = self.nodes[0].pki();
         let (authority, key) = (pki.authority().unwrap(), pki.authority_key().unwrap());
-        let new = NewNode::begin(&dir, &authority).unwrap();
+        let new = JoiningNodeKey::begin(&dir, &authority).unwrap();
         let certificate = pki.sign_request(&new.request().unwrap(), &subject(&name)).unwrap();
         new.write_key(&dir, &authority).unwrap();
         new.write_certificate(&dir, &certificate, &key).unwrap();
@@ -335,7 +338,8 @@ async fn a_key_that_an_older_version_has_kept_is_replaced_and_refused() {
     world.rotate(true);
     world.settle();
     // The files as release 0.2.0 leaves them: the old key, with a certificate of the new CA.
-    let old = NewNode::begin(&kept, &Pki::open(&kept).unwrap().authority().unwrap()).unwrap();
+    let old =
+        JoiningNodeKey::begin(&kept, &Pki::open(&kept).unwrap().authority().unwrap()).unwrap();
     let shown = world.nodes[0].pki().sign_request(&old.request().unwrap(), &subject("a")).unwrap();
     fs::write(kept.join("node.crt"), shown).unwrap();
     let [_, cert, key] = Pki::client_files(&kept);
@@ -367,7 +371,7 @@ fn only_an_endorsement_by_a_trusted_ca_makes_a_successor() {
     let first = trusted(&world);
     // A client's certificate is signed by the CA too, for a key that its owner can make a CA of.
     let owner = Subject { hosts: Vec::new(), ..subject("successor.kat.internal") };
-    let client = NewClient::sign(&world.nodes[0].dir, &owner, None).unwrap();
+    let client = NewClientCertificate::sign(&world.nodes[0].dir, &owner, None).unwrap();
     let key = rcgen::KeyPair::from_pem(&client.key).unwrap();
     let forged = super::authority::Authority::create("a".into(), &key, Timestamp::now()).unwrap();
     for _ in 0..2 {

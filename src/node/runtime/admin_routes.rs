@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::access;
-use crate::admin::{Refusal, link, listener, of_handler};
+use crate::admin::{ErrorResponse, handler_error, link, listener};
 use crate::apply;
 use crate::backup;
 use crate::context::node::NodeContext;
@@ -19,8 +19,8 @@ use kat_wire::api::{ETCD_VERSION, serve_calls};
 
 fn routes() -> Router<NodeContext> {
     let routes = Router::new().route("/version", get(version)).merge(apply::routes());
-    let routes = routes.merge(moves::for_commands()).route("/query/{name}", post(query));
-    let routes = routes.merge(access::for_admin());
+    let routes = routes.merge(moves::admin_router()).route("/query/{name}", post(query));
+    let routes = routes.merge(access::admin_router());
     routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
 }
 
@@ -32,9 +32,9 @@ async fn query(
     State(local): State<NodeContext>,
     Path(name): Path<String>,
     arguments: Bytes,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, ErrorResponse> {
     let answer = local.peers.queries().answer(&name, &arguments).await;
-    Ok(answer.map_err(|why| of_handler(&name, &why))?)
+    Ok(answer.map_err(|why| handler_error(&name, &why))?)
 }
 
 /// Serves the admin socket until the task is dropped.

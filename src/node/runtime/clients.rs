@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::standby;
 use crate::context::node::NodeContext;
-use crate::data_dir::state_file::{Record, State};
+use crate::data_dir::state_file::{NodeRecord, State};
 use kat_server::member::Lifecycle;
-use kat_server::process::Stop;
+use kat_server::process::StopSignal;
 use kat_upkeep::old_cluster::is_called;
 use kat_wire::api::Listener;
 
@@ -18,8 +18,8 @@ pub(super) async fn serve(
     lifecycle: &Lifecycle,
     local: &NodeContext,
     clients: Vec<Listener>,
-    node: &Record,
-    stop: &Stop,
+    node: &NodeRecord,
+    stop: &StopSignal,
 ) {
     if let Some(url) = local.config.client_urls().iter().find(|url| !url.is_secure) {
         local.api.list_to_plaintext_clients(url.to_string());
@@ -33,7 +33,7 @@ pub(super) async fn serve(
             _ = member.replica().members_changed(&[]) => true,
             _ = member.removed() => false,
             () = stop.token.cancelled() => false,
-            never = Box::pin(standby::answer(&lifecycle.repairs)) => never,
+            never = Box::pin(standby::serve_repair_status(&lifecycle.repairs)) => never,
         },
         _ => true,
     };

@@ -30,13 +30,13 @@ use futures::stream::FuturesUnordered;
 use http::Uri;
 use tokio::time::sleep;
 
-use crate::access::SUCCESSORS;
+use crate::access::SUCCESSORS_ROUTE;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage::record_replacement;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::replaced;
-use crate::pki::{NODE_NAME, Pki, descendants};
-use crate::survivors::{Answer, ON_JOIN_PORT, PAGE};
+use crate::pki::{NODE_DNS_NAME, Pki, descendants};
+use crate::survivors::{JOIN_POSITION_ROUTE, POSITION_ROUTE, PositionResponse};
 use kat_core::replica::Identity;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
@@ -50,7 +50,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// How long a replaced node keeps serving its peer port, so that the other old nodes learn of the
 /// replacement. This is longer than one of their rounds.
-const PASS_ON_FOR: Duration = Duration::from_secs(4);
+const LINGER_AFTER_REPLACEMENT: Duration = Duration::from_secs(4);
 
 /// Runs a node until it ends, or until it learns that its cluster was replaced.
 pub(crate) async fn unless_replaced<T>(
@@ -75,7 +75,7 @@ async fn await_replacement(local: NodeContext) -> Report {
     let data_dir = &local.paths.data_dir;
     // Write the file first: a signal may end this task at any later point.
     let recorded = record_replacement(data_dir, &by);
-    local.memory.note(|findings| findings.replaced_by = Some(by.clone()));
+    local.memory.update(|findings| findings.replaced_by = Some(by.clone()));
     local.peers.stop().await;
     let report = replaced(&by, data_dir);
     tracing::error!(event = "cluster_replaced", by, hint = report.fix, "{}", report.what);
@@ -84,7 +84,7 @@ async fn await_replacement(local: NodeContext) -> Report {
         tracing::error!(event = "replacement_not_recorded", what, why, "{text}");
     }
     if local.replica.reader().members().len() > 2 {
-        sleep(PASS_ON_FOR).await;
+        sleep(LINGER_AFTER_REPLACEMENT).await;
     }
     report
 }
@@ -95,20 +95,20 @@ async fn ask_all(local: &NodeContext) -> Option<String> {
     let me = local.replica.identity().member.0;
     let mut members = local.replica.reader().members();
     members.retain(|it| it.id != me && local.peers.active_since(MemberId(it.id)).is_none());
-    let asker = Asker { peers: &local.peers, config: &local.config, paths: &local.paths };
+    let asker = FenceClient { peers: &local.peers, config: &local.config, paths: &local.paths };
     asker.replacement(local.replica.identity(), &members).await
 }
 
 /// A client that asks other members whether this node's cluster was replaced, or this node removed.
 /// It also works while the local member is closed.
 #[derive(Clone, Copy)]
-pub(super) struct Asker<'a> {
+pub(super) struct FenceClient<'a> {
     pub(super) peers: &'a Transport,
     pub(super) config: &'a Config,
     pub(super) paths: &'a Paths,
 }
 
-impl Asker<'_> {
+impl FenceClient<'_> {
     /// Queries `members`. Returns the name of the node on which the cluster was replaced, as soon
     /// as a response proves that.
     pub(super) async fn replacement(self, own: Identity, members: &[Member]) -> Option<String> {
@@ -137,7 +137,7 @@ impl Asker<'_> {
     }
 
     async fn ask(self, own: Identity, member: &Member, url: &str) -> Option<String> {
-        let path = format!("{PAGE}{}?{}", own.cluster, own.member);
+        let path = format!("{POSITION_ROUTE}{}?{}", own.cluster, own.member);
         let body = match self.peers.read_route(url, &path, ANSWER_WITHIN).await {
             // A failed TLS handshake has this error kind.
             Err(why) if why.kind() == ErrorKind::InvalidData => {
@@ -145,18 +145,18 @@ impl Asker<'_> {
             }
             answer => answer.ok()?,
         };
-        Answer::parse(&body?, member).ok()?.replacement(member)
+        PositionResponse::parse(&body?, member).ok()?.replacement(member)
     }
 
     /// Queries the join port on the host of `peer_url`, if its CA descends from a CA that this node
     /// trusts.
     async fn ask_after_rotation(self, own: Identity, peer_url: &str) -> Option<Bytes> {
         let url = self.config.api_url_beside(peer_url)?.to_string();
-        let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;
+        let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS_ROUTE).await?;
         let trusted = Pki::open(&self.paths.pki_dir).and_then(|pki| pki.trusted()).ok()?;
         let later = descendants(trusted, &serde_json::from_slice(&successors).ok()?);
-        let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_NAME);
-        get(tls, &url, &format!("{ON_JOIN_PORT}{}", own.cluster)).await
+        let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_DNS_NAME);
+        get(tls, &url, &format!("{JOIN_POSITION_ROUTE}{}", own.cluster)).await
     }
 }
 

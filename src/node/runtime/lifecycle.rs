@@ -15,39 +15,40 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-use super::fence::{self, Asker};
+use super::fence::{self, FenceClient};
 use super::web_routes::web_routes;
 use super::{clients, standby, tasks};
-use crate::context::location::Location;
+use crate::context::location::NodeAddress;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{refused, removed, repair, with_repair};
 use crate::data_dir::remember::unusual_data_dir;
-use crate::data_dir::state_file::{Record, State, Step};
+use crate::data_dir::state_file::{NodeRecord, State, Step};
 use crate::election::{Election, Role};
-use crate::join::{self, Joining};
-use crate::keys::{self, Cluster};
+use crate::join::{self, PendingJoin};
+use crate::keys::{self, ClusterKeys};
 use crate::moves::{self};
 use crate::options::{api_options, history, quota, replica_options};
-use crate::pki::{Access, NodeTls};
-use crate::ports::{Ports, Served};
+use crate::pki::{CertificateState, NodeTls};
+use crate::ports::{NodeListeners, Ports};
 use crate::{access, candidates, certificates, status};
 use kat_core::replica::repair::Fault;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
 use kat_server::config::{
-    Config, Difference, Effect, Inputs, Repair, Spec, Stored, Tracker, differences,
+    AddressTracker, ChangeTiming, Config, Difference, Inputs, Repair, Spec, StoredConfig,
+    differences,
 };
 use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::member::repair::{Repairs, Sockets};
 use kat_server::member::{
-    End, Lifecycle, Listeners, Lock, MEMBER, Member, Upkeep, limit_memory, transport,
+    Lifecycle, Listeners, Lock, MEMBER, Member, StopReason, UpkeepSettings, limit_memory, transport,
 };
-use kat_server::process::{Stop, notify, restart, set_repair};
+use kat_server::process::{StopSignal, notify, restart, set_repair};
 use kat_state::{EtcdStore, StateStore};
-use kat_upkeep::Bootstrapped;
+use kat_upkeep::BootstrapFacts;
 use kat_upkeep::repair::Setup;
 
 /// How long a stopping node waits for another member to take over the raft leadership.
@@ -55,7 +56,7 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The details that are shown to the operator once the node is ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ready {
+pub struct ReadyInfo {
     /// The cluster's name, from `metadata.name` in the configuration.
     pub cluster: String,
     /// The cluster's UID.
@@ -70,7 +71,7 @@ pub struct Ready {
 }
 
 /// Called once, when the node is ready.
-pub type OnReady = Box<dyn FnOnce(&Ready) + Send>;
+pub type OnReady = Box<dyn FnOnce(&ReadyInfo) + Send>;
 
 /// A node that is about to start: its listeners are bound and its lock is taken.
 pub(crate) struct Node {
@@ -78,11 +79,11 @@ pub(crate) struct Node {
     pub(crate) inputs: Inputs,
     pub(crate) config: Config,
     pub(crate) paths: Paths,
-    pub(crate) record: Record,
+    pub(crate) record: NodeRecord,
     pub(crate) ports: Ports,
     pub(crate) lock: Lock,
     /// The join in progress, which `run` completes; `None` if the node is not joining.
-    pub(crate) joining: Option<Arc<Joining>>,
+    pub(crate) joining: Option<Arc<PendingJoin>>,
 }
 
 /// Starts the log, with the notes on the configuration as its first lines.
@@ -112,26 +113,27 @@ pub(crate) fn start_log(config: &Config, paths: &Paths) {
 
 impl Node {
     /// Runs the node until it is asked to stop, or is removed from its cluster.
-    pub(crate) async fn run(self, stop: &Stop, on_ready: OnReady) -> Result<(), Report> {
+    pub(crate) async fn run(self, stop: &StopSignal, on_ready: OnReady) -> Result<(), Report> {
         let begin = Instant::now();
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
         lineage::check_not_replaced(&paths.data_dir)?;
-        let tracker = Tracker::new(&config, inputs.last_address);
+        let tracker = AddressTracker::new(&config, inputs.last_address);
         let lock = lock.pin(&paths.data_dir.join(MEMBER))?.pin(&paths.pki_dir)?;
         let opened = Box::pin(open(&config, &paths, &record, ports, stop)).await?;
-        let Some(Opened { member, repairs, tls, served, upkeep }) = opened else { return Ok(()) };
+        let Some(opened) = opened else { return Ok(()) };
+        let OpenedMember { member, repairs, tls, served, upkeep } = opened;
         let lock = lock.pin(&paths.pki_dir)?; // A first start has created it by now.
         let Listeners { clients, peers, metrics } = served.member;
         let local = NodeContext {
             config: Arc::new(config.clone()),
-            location: Arc::new(Location::new(&config)),
+            location: Arc::new(NodeAddress::new(&config)),
             paths: Arc::new(paths.clone()),
             replica: member.replica().clone(),
             api: member.api().clone(),
             has_unfinished_join: joining.is_none() && record.state == State::JoinInProgress,
             peers: member.peers().clone(),
             state: Arc::new(EtcdStore::over(&member.api().agent_channel())),
-            access: Arc::new(Access::open(&paths.pki_dir, tls.as_ref())),
+            access: Arc::new(CertificateState::open(&paths.pki_dir, tls.as_ref())),
             memory: Arc::default(),
             observer: Arc::clone(member.observer()),
         };
@@ -140,13 +142,12 @@ impl Node {
         tasks::prepare(&local);
         let lifecycle =
             Lifecycle::start((member, repairs), lock, peers, metrics, &web_routes(&local), &upkeep);
-        let member = &lifecycle.member;
         if let Some(joining) = joining {
-            if let Err(report) = joining.finish(member, &config, stop).await {
+            if let Err(report) = joining.finish(&lifecycle.member, &config, stop).await {
                 drop(local);
                 lifecycle.stop_serving().await;
                 // The caller is about to remove the member's files.
-                member.peers().refuse_snapshots().await;
+                lifecycle.member.peers().refuse_snapshots().await;
                 lifecycle.stop().await;
                 return Err(report);
             }
@@ -161,7 +162,7 @@ impl Node {
             lifecycle.spawn(join::serve(local.clone(), listener));
         }
         let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
-        let serving = Serving {
+        let serving = ServingNode {
             environment,
             config,
             location: Arc::clone(&local.location),
@@ -185,7 +186,7 @@ impl Node {
 }
 
 /// Restarts the process of a node that has stopped for a repair.
-fn restart_if_due(outcome: Result<(), Report>, stop: &Stop) -> Result<(), Report> {
+fn restart_if_due(outcome: Result<(), Report>, stop: &StopSignal) -> Result<(), Report> {
     if outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
         if stop.token.is_cancelled() {
             return Ok(());
@@ -196,22 +197,22 @@ fn restart_if_due(outcome: Result<(), Report>, stop: &Stop) -> Result<(), Report
 }
 
 /// A node's opened member, with the TLS, listeners and repair state that were set up to open it.
-struct Opened {
+struct OpenedMember {
     member: Member,
     repairs: Repairs,
     tls: Option<NodeTls>,
-    served: Served,
-    upkeep: Upkeep,
+    served: NodeListeners,
+    upkeep: UpkeepSettings,
 }
 
 /// Opens the member of a node, and its certificates; `None` if the node is stopped during a repair.
 async fn open(
     config: &Config,
     paths: &Paths,
-    record: &Record,
+    record: &NodeRecord,
     ports: Ports,
-    stop: &Stop,
-) -> Result<Option<Opened>, Report> {
+    stop: &StopSignal,
+) -> Result<Option<OpenedMember>, Report> {
     let (data_dir, settings) = (paths.data_dir.clone(), config.spec.member_settings());
     limit_memory(settings.memory_limit);
     let advise = |report| with_repair(report, &paths.data_dir);
@@ -221,7 +222,7 @@ async fn open(
         setting: settings.repair,
         name: config.node_name.clone(),
         peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
-        bootstrapped: Bootstrapped {
+        bootstrapped: BootstrapFacts {
             is_first_start: record.state == State::InitInProgress,
             has_token: false,
         },
@@ -248,38 +249,38 @@ async fn open(
     let others = transport.clone();
     let open = move || Member::open(&data_dir, &options, api.clone(), others.clone());
     let Listeners { clients, peers, metrics } = &served.member;
-    let asker = Asker { peers: &transport, config, paths };
+    let asker = FenceClient { peers: &transport, config, paths };
     let member = tokio::select! {
         opened = repairs.open(Sockets { clients, peers, metrics }, &transport, open) => opened,
-        never = standby::answer(&repairs) => never,
-        refusal = Box::pin(standby::left_behind(&repairs, asker, record)) => Err(refusal?),
+        never = standby::serve_repair_status(&repairs) => never,
+        refusal = Box::pin(standby::wait_for_exclusion(&repairs, asker, record)) => Err(refusal?),
         () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
     };
     if repairs.is_removed() {
         return Err(standby::on_removed(record, paths)?);
     }
-    let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
+    let mut upkeep = UpkeepSettings::new(history(&config.spec), &paths.data_dir, settings);
     upkeep.archived_files = Some((paths.pki_dir.clone(), crate::pki::for_archive));
-    Ok(Some(Opened { member: member.map_err(advise)?, repairs, tls, served, upkeep }))
+    Ok(Some(OpenedMember { member: member.map_err(advise)?, repairs, tls, served, upkeep }))
 }
 
 /// A node whose member serves clients.
-struct Serving<'a> {
+struct ServingNode<'a> {
     environment: BTreeMap<String, String>,
     config: Config,
-    location: Arc<Location>,
-    access: Arc<Access>,
+    location: Arc<NodeAddress>,
+    access: Arc<CertificateState>,
     paths: Paths,
-    record: Record,
+    record: NodeRecord,
     lifecycle: &'a Lifecycle,
     state: Arc<EtcdStore>,
-    stop: &'a Stop,
+    stop: &'a StopSignal,
     begin: Instant,
     /// The revision at which the cluster's keys were last read and restored; `None` if that failed.
     seen: Option<Revision>,
 }
 
-impl Serving<'_> {
+impl ServingNode<'_> {
     /// Takes part in the KAT Leader election until the node is asked to stop, or its member ends.
     async fn run(mut self, on_ready: OnReady) -> Result<(), Report> {
         let token = self.stop.token.clone();
@@ -298,7 +299,7 @@ impl Serving<'_> {
         let outcome = tokio::select! {
             biased;
             end = lifecycle.ended() => self.on_end(end),
-            outcome = self.keep_record(&election, &*state, on_ready) => outcome,
+            outcome = self.maintain_record(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };
         // After `Stopping`, systemd would kill a process that restarts itself for a repair.
@@ -315,21 +316,21 @@ impl Serving<'_> {
     }
 
     /// Records why the member has ended, for the next start and for `kat-agent status`.
-    fn on_end(&mut self, end: End) -> Result<(), Report> {
+    fn on_end(&mut self, end: StopReason) -> Result<(), Report> {
         let (record, data_dir) = (&mut self.record, &self.paths.data_dir);
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
         let report = match end {
             // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
-            End::Failed(report) if record.state == State::InitInProgress && !has_crashed => {
+            StopReason::Failed(report) if record.state == State::InitInProgress && !has_crashed => {
                 record.state = State::Initialised;
                 report
             }
-            End::Failed(report) => return Err(report),
-            End::Excluded(why) => {
+            StopReason::Failed(report) => return Err(report),
+            StopReason::Excluded(why) => {
                 record.refused = Some(why);
                 refused(why, data_dir)
             }
-            End::Removed => {
+            StopReason::Removed => {
                 (record.state, record.election_key) = (State::Removed, None);
                 removed(record, data_dir)
             }
@@ -379,9 +380,12 @@ impl Serving<'_> {
     }
 
     /// Returns the cluster's UID, name and configuration, as `kat-state.json` has them.
-    fn cluster(&self) -> Cluster {
-        let Record { uid, cluster_name, cluster_config, .. } = self.record.clone();
-        Cluster { uid, stored: Stored { name: cluster_name, cluster_json: cluster_config } }
+    fn cluster(&self) -> ClusterKeys {
+        let NodeRecord { uid, cluster_name, cluster_config, .. } = self.record.clone();
+        ClusterKeys {
+            uid,
+            stored: StoredConfig { name: cluster_name, cluster_json: cluster_config },
+        }
     }
 
     /// Restores the cluster's keys (`keys.rs`), and copies a new configuration from the store into
@@ -392,7 +396,7 @@ impl Serving<'_> {
             keys::restore(state, &self.cluster(), self.record.newest_config(), is_leader).await;
         self.seen = found.as_ref().ok().map(|(_, revision)| *revision);
         let newer = match found {
-            Ok((json, _)) => self.take_config(json),
+            Ok((json, _)) => self.apply_stored_config(json),
             Err(error) => {
                 tracing::warn!(event = "keys_unknown", %error, "cannot read the cluster's keys");
                 return false;
@@ -405,7 +409,7 @@ impl Serving<'_> {
                 let fields = changed.iter().filter(|change| change.effect == effect);
                 fields.map(|change| change.field.as_str()).collect::<Vec<_>>().join(", ")
             };
-            let (now, at_restart) = (fields(Effect::Now), fields(Effect::Restart));
+            let (now, at_restart) = (fields(ChangeTiming::Now), fields(ChangeTiming::Restart));
             let event = "config_changed";
             tracing::info!(event, now, at_restart, "the configuration of the cluster has changed");
         }
@@ -415,7 +419,7 @@ impl Serving<'_> {
 
     /// Applies the settings of a stored configuration that take effect immediately. Returns the
     /// configuration for the next start; `None` if it is unchanged or unusable.
-    fn take_config(&self, json: String) -> Option<String> {
+    fn apply_stored_config(&self, json: String) -> Option<String> {
         let spec = match Spec::from_cluster_json(&json) {
             Ok(spec) => spec,
             Err(why) => {
@@ -450,7 +454,7 @@ impl Serving<'_> {
 
     /// Updates `kat-state.json` when the election, the cluster's keys, the node's address or the
     /// members change. Returns only with an error.
-    async fn keep_record(
+    async fn maintain_record(
         &mut self,
         election: &Election,
         state: &dyn StateStore,
@@ -509,8 +513,8 @@ impl Serving<'_> {
         }
     }
 
-    fn ready(&self) -> Ready {
-        Ready {
+    fn ready(&self) -> ReadyInfo {
+        ReadyInfo {
             cluster: self.record.cluster_name.clone(),
             uid: self.record.uid.clone(),
             node: self.record.node_name.clone(),

@@ -9,13 +9,13 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::fence::Asker;
-use crate::admin::{Refusal, listener};
+use super::fence::FenceClient;
+use crate::admin::{ErrorResponse, listener};
 use crate::certificates::set_aside_if_removed;
 use crate::data_dir::lineage::record_replacement;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{removed, replaced};
-use crate::data_dir::state_file::{Record, State};
+use crate::data_dir::state_file::{NodeRecord, State};
 use kat_core::engine::pinned;
 use kat_server::errors::{Kind, Report, disk};
 use kat_server::member::MEMBER;
@@ -25,15 +25,15 @@ use kat_wire::api::serve_pages;
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Serves the repair's progress on the admin socket once the member is closed. Never returns.
-pub(super) async fn answer<T>(repairs: &Repairs) -> T {
+pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
     repairs.closed().await;
     let (own, other) = (repairs.clone(), repairs.clone());
     let refuse = async move || {
         let Report { what, why, fix, .. } = other.progress();
-        Refusal::from(Report { why, ..Kind::UNREACHABLE.report(what, fix) })
+        ErrorResponse::from(Report { why, ..Kind::UNREACHABLE.report(what, fix) })
     };
     let routes = Router::new()
-        .route("/status", get(async move || Refusal::from(own.progress())))
+        .route("/status", get(async move || ErrorResponse::from(own.progress())))
         .fallback(refuse);
     let stop = CancellationToken::new();
     let _ends_connections = stop.clone().drop_guard();
@@ -47,10 +47,10 @@ pub(super) async fn answer<T>(repairs: &Repairs) -> T {
 /// Waits until a node whose member is closed learns that it was removed, or that its cluster was
 /// replaced; no repair can follow then. Records that as a running node does, and returns the error
 /// to exit with.
-pub(super) async fn left_behind(
+pub(super) async fn wait_for_exclusion(
     repairs: &Repairs,
-    asker: Asker<'_>,
-    record: &Record,
+    asker: FenceClient<'_>,
+    record: &NodeRecord,
 ) -> Result<Report, Report> {
     let closed = repairs.closed().await;
     let Some((own, others)) = repairs.recorded().filter(|(own, _)| closed == Some(*own)) else {
@@ -73,8 +73,8 @@ pub(super) async fn left_behind(
 
 /// Records that the cluster has removed a node whose member is closed, and moves its keys aside.
 /// Returns the error to exit with.
-pub(super) fn on_removed(record: &Record, paths: &Paths) -> Result<Report, Report> {
-    let record = Record { state: State::Removed, election_key: None, ..record.clone() };
+pub(super) fn on_removed(record: &NodeRecord, paths: &Paths) -> Result<Report, Report> {
+    let record = NodeRecord { state: State::Removed, election_key: None, ..record.clone() };
     record.write(&paths.data_dir)?;
     set_aside_if_removed(paths);
     Ok(removed(&record, &paths.data_dir))

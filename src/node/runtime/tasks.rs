@@ -14,7 +14,7 @@ use kat_server::member::{Lifecycle, watch_health};
 pub(crate) fn prepare(local: &NodeContext) {
     let memory = Arc::clone(&local.memory);
     local.api.add_gauges(move || memory.gauges());
-    space::yield_to_snapshots(local);
+    space::free_space_for_snapshots(local);
     status::add_facts(local);
     let mut old = Vec::from(backup::swap::old_directories(&local.paths.data_dir));
     old.push(local.paths.pki_dir.join("old-*"));
@@ -33,7 +33,7 @@ pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) 
     lifecycle.spawn(admin_routes::serve(local.clone()));
     lifecycle.spawn(backup::run(local.clone()));
     lifecycle.spawn(systemd::report(local.clone()));
-    lifecycle.spawn(certificates::keep(local.clone()));
+    lifecycle.spawn(certificates::run_renewals(local.clone()));
     lifecycle.spawn(access::run(local.clone()));
     lifecycle.spawn(join::run(local.clone()));
     lifecycle.spawn(space::run(local.clone()));

@@ -11,9 +11,9 @@ use kat_server::member::Routes;
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
         local: dashboard::routes(local),
-        peers: moves::for_members()
-            .merge(access::for_members())
-            .merge(survivors::for_members())
+        peers: moves::peer_router()
+            .merge(access::peer_router())
+            .merge(survivors::peer_router())
             .with_state(local.clone()),
     }
 }

@@ -35,7 +35,7 @@ pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
 /// How many consecutive checks must find enough space before a nearly full disk counts as
 /// recovered. Such a disk is checked ten times a second.
-const CALM_CHECKS: u32 = 50;
+const RECOVERY_CHECKS_MIN: u32 = 50;
 
 /// The file system that holds a node's store, and the state of its reserve file.
 pub(super) struct Disk {
@@ -51,7 +51,7 @@ pub(super) struct Disk {
 
 /// Returns the total size of a directory's file system and the space available to this user, in
 /// bytes.
-pub(in super::super) fn measure(directory: &Path) -> io::Result<(u64, u64)> {
+pub(in super::super) fn total_and_free_bytes(directory: &Path) -> io::Result<(u64, u64)> {
     Space::at(directory).map(|Space { total, free }| (total, free))
 }
 
@@ -71,7 +71,7 @@ pub(super) fn reserved(data_dir: &Path) -> u64 {
 pub(in super::super) fn make_room(data_dir: &Path) {
     // An error shows again when the store is opened.
     let Ok(mut disk) = Disk::of(data_dir) else { return };
-    if let Ok((_, available)) = measure(data_dir)
+    if let Ok((_, available)) = total_and_free_bytes(data_dir)
         && available < disk.reserve_bytes / 2
     {
         disk.release();
@@ -86,7 +86,7 @@ pub(in super::super) fn remove_reserve(data_dir: &Path) -> io::Result<()> {
 impl Disk {
     /// Returns the disk of a data directory. It counts as short of space if it has no reserve file.
     pub(super) fn of(data_dir: &Path) -> io::Result<Disk> {
-        let (size, _) = measure(data_dir)?;
+        let (size, _) = total_and_free_bytes(data_dir)?;
         let mut disk = Disk {
             directory: data_dir.to_owned(),
             reserve_bytes: RESERVE_BYTES.min(size / 3),
@@ -101,13 +101,13 @@ impl Disk {
     /// Measures the free space. Deletes the reserve file if the disk is nearly full, and creates it
     /// if there is enough space and `may_reserve` is set.
     pub(super) fn check(&mut self, may_reserve: bool) -> io::Result<DiskSpace> {
-        let (_, available) = measure(&self.directory)?;
+        let (_, available) = total_and_free_bytes(&self.directory)?;
         let is_enough = available >= self.reserve_bytes / 5 * 8;
         self.calm_checks = if is_enough { self.calm_checks.saturating_add(1) } else { 0 };
         if available < self.reserve_bytes / 2 {
             self.release();
             self.is_short = true;
-        } else if available / 2 >= self.reserve_bytes || self.calm_checks >= CALM_CHECKS {
+        } else if available / 2 >= self.reserve_bytes || self.calm_checks >= RECOVERY_CHECKS_MIN {
             self.is_short = false;
             if may_reserve && self.can_reserve && !self.has_reserve() {
                 self.create();
@@ -149,7 +149,7 @@ impl Disk {
         };
         if let Err(why) = allocate() {
             pinned::remove_file(&path).ok();
-            if why.kind() == io::ErrorKind::StorageFull && self.calm_checks < CALM_CHECKS {
+            if why.kind() == io::ErrorKind::StorageFull && self.calm_checks < RECOVERY_CHECKS_MIN {
                 // Another writer has taken the space since it was measured.
                 return;
             }
@@ -193,7 +193,7 @@ mod tests {
         assert!(disk.check(true).unwrap().is_short);
         assert!(!reserve.exists());
         // It stays short while there is no room for another reserve.
-        disk.reserve_bytes = measure(folder.path()).unwrap().1;
+        disk.reserve_bytes = total_and_free_bytes(folder.path()).unwrap().1;
         assert!(disk.check(true).unwrap().is_short);
         disk.reserve_bytes = 1 << 20;
         assert!(!disk.check(true).unwrap().is_short);
@@ -208,12 +208,12 @@ mod tests {
         let mut disk = Disk::of(folder.path()).unwrap();
         // This test takes no space.
         disk.can_reserve = false;
-        let available = measure(folder.path()).unwrap().1;
+        let available = total_and_free_bytes(folder.path()).unwrap().1;
         disk.reserve_bytes = available / 14 * 10;
         assert!(disk.check(true).unwrap().is_short, "1.4 times the reserve is free");
         disk.reserve_bytes = available / 18 * 10;
         assert!(disk.check(true).unwrap().is_short, "1.8 times the reserve is free for a moment");
-        let last = (1..CALM_CHECKS).map(|_| disk.check(true).unwrap().is_short).last();
+        let last = (1..RECOVERY_CHECKS_MIN).map(|_| disk.check(true).unwrap().is_short).last();
         assert_eq!(last, Some(false), "it stays free");
     }
 }

@@ -39,13 +39,13 @@ const FULL_PERCENT: i64 = 90;
 
 /// How often the `NOSPACE` alarm is checked, and a disk with plenty of free space.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How often a disk with less space than [`CLOSE`] is checked.
-const CHECK_CLOSELY: Duration = Duration::from_millis(100);
+/// How often a disk with less space than [`LOW_SPACE_BYTES`] is checked.
+const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The free space, in bytes, below which a disk is checked more often. It is more than a fast disk
 /// can write between two regular checks.
-const CLOSE: u64 = 4 << 30;
+const LOW_SPACE_BYTES: u64 = 4 << 30;
 /// The peer port route on which a node reports its status, including its free disk space.
-const FACTS: &str = "/kat/node";
+const NODE_FACTS_ROUTE: &str = "/kat/node";
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// The minimum interval between raft leadership transfers, because the next leader may lack space
 /// too.
@@ -58,14 +58,14 @@ pub(in super::super) async fn run(local: NodeContext) {
         Err(why) => {
             let hint = "watch the space of the data directory yourself";
             tracing::warn!(event = "no_disk_space", %why, hint, "cannot read the free disk space");
-            keep_alarm(&local).await;
+            manage_alarm(&local).await;
             return;
         }
     };
     tokio::join!(
         watch_disk(disk, &local),
-        keep_alarm(&local),
-        quota::keep(&local),
+        manage_alarm(&local),
+        quota::maintain_default_quota(&local),
         room::watch(&local),
     );
 }
@@ -83,10 +83,14 @@ async fn watch_disk(mut disk: Disk, local: &NodeContext) {
         disk = back;
         let mut pause = CHECK_EVERY;
         if let Ok(space) = space {
-            local.memory.note(|findings| findings.disk = Some(space));
+            local.memory.update(|findings| findings.disk = Some(space));
             log_change(was_short, space, &path);
             was_short = space.is_short;
-            pause = if space.free_bytes < CLOSE { CHECK_CLOSELY } else { CHECK_EVERY };
+            pause = if space.free_bytes < LOW_SPACE_BYTES {
+                LOW_SPACE_CHECK_INTERVAL
+            } else {
+                CHECK_EVERY
+            };
         }
         sleep(pause).await;
     }
@@ -103,7 +107,7 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
     }
 }
 
-async fn keep_alarm(local: &NodeContext) {
+async fn manage_alarm(local: &NodeContext) {
     let reader = local.replica.reader();
     // The purged revision up to which disk space was reclaimed. It starts unknown, because the last
     // process may have exited before it reclaimed the space.
@@ -200,7 +204,8 @@ async fn others_can_write(local: &NodeContext, short: &mut BTreeSet<MemberId>) -
 }
 
 async fn has_short_disk(local: &NodeContext, member: MemberId) -> Option<bool> {
-    let body = timeout(ANSWER_WITHIN, local.peers.page(member, FACTS)).await.ok()?.ok()??;
+    let body =
+        timeout(ANSWER_WITHIN, local.peers.page(member, NODE_FACTS_ROUTE)).await.ok()?.ok()??;
     Some(serde_json::from_slice::<NodeFacts>(&body).ok()?.disk?.is_short)
 }
 

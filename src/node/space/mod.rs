@@ -12,7 +12,7 @@ mod guard;
 mod quota;
 mod room;
 
-pub(super) use disk::{are_on_one_disk, make_room, measure, remove_reserve};
+pub(super) use disk::{are_on_one_disk, make_room, remove_reserve, total_and_free_bytes};
 pub(super) use guard::{FULL_DISK_HINT, run};
-pub(super) use quota::share;
-pub(super) use room::yield_to_snapshots;
+pub(super) use quota::default_quota;
+pub(super) use room::free_space_for_snapshots;

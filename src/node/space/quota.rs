@@ -8,7 +8,7 @@ use std::path::Path;
 
 use tokio::time::sleep;
 
-use super::disk::{are_on_one_disk, measure};
+use super::disk::{are_on_one_disk, total_and_free_bytes};
 use crate::context::node::NodeContext;
 use kat_core::tasks::spawn_blocking;
 use kat_server::config::Spec;
@@ -17,18 +17,19 @@ use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, rec
 
 /// Returns the default quota in bytes, from the size of the data directory's file system;
 /// `u64::MAX` if that size is unknown.
-pub(in super::super) fn share(data_dir: &Path) -> u64 {
+pub(in super::super) fn default_quota(data_dir: &Path) -> u64 {
     disk_size(data_dir).map_or(u64::MAX, |size| quota(size, recorded(data_dir)))
 }
 
 fn disk_size(data_dir: &Path) -> io::Result<u64> {
-    let (size, _) = measure(&data_dir.join(MEMBER)).or_else(|_missing| measure(data_dir))?;
+    let (size, _) = total_and_free_bytes(&data_dir.join(MEMBER))
+        .or_else(|_missing| total_and_free_bytes(data_dir))?;
     Ok(size)
 }
 
 /// Adjusts the default quota to the number of store copies that the disk must hold. It lowers the
 /// quota only once the store fits. Never returns.
-pub(super) async fn keep(local: &NodeContext) {
+pub(super) async fn maintain_default_quota(local: &NodeContext) {
     let paths = local.paths.clone();
     // The backup disk may hang.
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::disk::{RESERVE_BYTES, measure, remove_reserve, reserved};
+use super::disk::{RESERVE_BYTES, remove_reserve, reserved, total_and_free_bytes};
 use crate::backup::{reclaim, reclaimable};
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
@@ -21,7 +21,7 @@ use kat_wire::api::Transport;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// While the disk has plenty of space, the backups' sizes are read only once in this many checks.
-const CHECKS_PER_LOOK: u32 = 10;
+const CHECKS_PER_BACKUP_SCAN: u32 = 10;
 /// Old backups are deleted for a growing store when fewer than this many bytes are free.
 const LOW_BYTES: u64 = RESERVE_BYTES;
 /// The minimum growth of the store, in bytes, for which old backups are deleted.
@@ -29,7 +29,7 @@ const GROWTH_BYTES_MIN: u64 = 8 << 20;
 
 /// Registers a callback that deletes the reserve file and old backups when an incoming snapshot
 /// needs their space.
-pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
+pub(in super::super) fn free_space_for_snapshots(local: &NodeContext) {
     // The transport owns the callback, so the callback must not hold the transport.
     let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
     let is_space_held = Mutex::new(false);
@@ -44,7 +44,8 @@ pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
 
 /// Deletes old backups, but only if that leaves `needed` bytes free.
 fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &mut bool) {
-    let missing = || Ok(needed.saturating_sub(measure(&paths.data_dir.join(MEMBER))?.1));
+    let missing =
+        || Ok(needed.saturating_sub(total_and_free_bytes(&paths.data_dir.join(MEMBER))?.1));
     if let Err(why) = reclaim(paths, &config.spec, missing, is_space_held) {
         tracing::debug!(%why, "cannot delete old backups");
     }
@@ -56,12 +57,14 @@ pub(super) async fn watch(local: &NodeContext) {
     let in_use = || local.replica.reader().stored_bytes();
     let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
     for check in 0_u32.. {
-        let Ok((_, free)) = measure(&local.paths.data_dir.join(MEMBER)) else { return };
+        let Ok((_, free)) = total_and_free_bytes(&local.paths.data_dir.join(MEMBER)) else {
+            return;
+        };
         let store = in_use();
         smallest = smallest.min(store);
         let grown = Some(store - smallest).filter(|it| free < LOW_BYTES && *it >= GROWTH_BYTES_MIN);
         let room = |backups| free + reserved(&local.paths.data_dir) + backups;
-        if check.is_multiple_of(CHECKS_PER_LOOK) || room(0) < 4 * store || grown.is_some() {
+        if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || grown.is_some() {
             let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
             let look = move || {
                 if let Some(grown) = grown {
@@ -78,7 +81,7 @@ pub(super) async fn watch(local: &NodeContext) {
         } else if !local.peers.is_receiving_snapshot() {
             let bytes = Transport::largest_snapshot(room(backups));
             let bytes = local.replica.reader().fitting_into(bytes);
-            local.memory.note(|findings| findings.snapshot_room_bytes = Some(bytes));
+            local.memory.update(|findings| findings.snapshot_room_bytes = Some(bytes));
         }
         sleep(CHECK_EVERY).await;
     }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use crate::context::facts::{Health, Problem};
 use kat_proto::units::duration;
 use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
 
 /// A certificate with fewer seconds of validity left has not been renewed in time.
-const LATE_SECONDS: i64 = 14 * 24 * 3600;
+const RENEWAL_OVERDUE_SECONDS: i64 = 14 * 24 * 3600;
 /// The maximum number of expiring certificates in a status. `ADDRESSES_MAX` limits the client
 /// addresses shown for each.
 const LINES_MAX: usize = 10;
@@ -20,12 +20,12 @@ const ADDRESSES_MAX: usize = 3;
 /// Returns the remaining validity, in seconds, below which a certificate's renewal is overdue.
 /// Renewal usually happens when a third of `lifetime` is left. A `lifetime` of 0 means unknown.
 pub(super) fn late_seconds(lifetime: i64) -> i64 {
-    if lifetime > 0 { LATE_SECONDS.min(lifetime / 4) } else { LATE_SECONDS }
+    if lifetime > 0 { RENEWAL_OVERDUE_SECONDS.min(lifetime / 4) } else { RENEWAL_OVERDUE_SECONDS }
 }
 
 /// Returns a problem for each client certificate known to the members that expires soon, the most
 /// urgent first.
-pub(super) fn problems(rows: &[Row], now: Timestamp, setup: Setup) -> Vec<Problem> {
+pub(super) fn problems(rows: &[Row], now: Timestamp, setup: ClusterSetup) -> Vec<Problem> {
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
     for it in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
         let (_, addresses) = found.entry((it.ends, &it.name)).or_insert((it.begins, [].into()));

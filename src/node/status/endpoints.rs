@@ -5,13 +5,18 @@
 use serde::Deserialize;
 
 use super::verdict::Verdict;
-use crate::admin::{Probe, Refusals, cause};
+use crate::admin::{EndpointErrors, Probe, cause};
 use crate::context::facts::{Health, Problem, Role};
-use kat_server::member::status::{Asked, Row, reason};
+use kat_server::member::status::{PingResponse, Row, reason};
 
 /// Records in `verdict` which endpoints serve its cluster, and adds problems for the other
 /// endpoints. `first` is the member through which the verdict was taken.
-pub(super) fn check(verdict: &mut Verdict, first: &Asked, probes: &[Probe], refusals: &Refusals) {
+pub(super) fn check(
+    verdict: &mut Verdict,
+    first: &PingResponse,
+    probes: &[Probe],
+    refusals: &EndpointErrors,
+) {
     let (mut foreign, mut failed) = (Vec::new(), Vec::new());
     let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();
     for Probe { connection, asked, .. } in probes {
@@ -19,7 +24,7 @@ pub(super) fn check(verdict: &mut Verdict, first: &Asked, probes: &[Probe], refu
         let is_same = |row: &&Row| {
             let started = row.extra.notes.details.get("started");
             let started = started.and_then(|it| Deserialize::deserialize(it).ok());
-            let listed = Asked { member: row.member.clone(), started, ..first.clone() };
+            let listed = PingResponse { member: row.member.clone(), started, ..first.clone() };
             row.member == asked.member && !listed.contradicts(asked)
         };
         match verdict.nodes.iter().find(is_same) {

@@ -18,13 +18,13 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::voters::UNCHECKED;
-use crate::admin::{Connection, Remote, cause, is_denied, query, read, report, status};
+use crate::admin::{Connection, RemoteCluster, cause, is_denied, query, read, report, status};
 use crate::context::facts::{Alarm, Checks, Fault, MemberState, NodeFacts, Role};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::migration::{FinishRequest, FinishResponse};
 use kat_server::errors::Report;
-use kat_server::member::status::{APPLY_WITHIN, ELECTION_MAX, Program, Row, Unreached};
+use kat_server::member::status::{APPLY_WITHIN, ELECTION_MAX, PeerUnreachable, Program, Row};
 
 /// The minimum timeout for the `status` query, in which one member surveys all the others.
 pub(super) const SURVEY_WITHIN: Duration = Duration::from_secs(7);
@@ -34,15 +34,15 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 const EARLIER_RELEASE: &str = "0.2";
 
 /// The results of checking the members at their client URLs through etcd's API.
-pub(super) struct Looks {
+pub(super) struct EtcdChecks {
     /// The members that responded, by member id.
-    found: BTreeMap<String, Look>,
+    found: BTreeMap<String, EtcdCheck>,
     /// The errors of the client URLs that failed, by URL.
     failed: BTreeMap<String, Status>,
 }
 
 /// The results of checking one member through etcd's API.
-struct Look {
+struct EtcdCheck {
     connection: Arc<Connection>,
     status: pb::StatusResponse,
     /// The result of a linearizable read; `None` for a learner, which serves no such read.
@@ -56,7 +56,7 @@ struct Look {
 
 /// Lists the members, which needs no quorum. A learner refuses that, so other endpoints are tried.
 pub(super) async fn members(
-    remote: &Remote,
+    remote: &RemoteCluster,
     first: &Arc<Connection>,
 ) -> Result<(ClusterId, Vec<Row>), Report> {
     let mut refusals = Vec::new();
@@ -75,24 +75,24 @@ pub(super) async fn members(
     Err(report("status", &refusals))
 }
 
-impl Looks {
+impl EtcdChecks {
     /// Checks the `wanted` members at the endpoints and at their own client URLs. `all` is the
     /// whole member list.
     pub(super) async fn at(
-        remote: &Remote,
+        remote: &RemoteCluster,
         cluster: ClusterId,
         wanted: &[Row],
         all: &[Row],
-    ) -> Looks {
+    ) -> EtcdChecks {
         let begin = Instant::now();
         let endpoints = remote.connections.iter().map(|connection| &connection.url);
         let urls: BTreeSet<_> =
             endpoints.chain(wanted.iter().flat_map(|row| &row.extra.client_urls)).collect();
         let mut asked: FuturesUnordered<_> = urls
             .into_iter()
-            .map(|url| look(remote.connect(url), cluster, remote.timeout / 2))
+            .map(|url| check_member(remote.connect(url), cluster, remote.timeout / 2))
             .collect();
-        let mut looks = Looks { found: BTreeMap::new(), failed: BTreeMap::new() };
+        let mut looks = EtcdChecks { found: BTreeMap::new(), failed: BTreeMap::new() };
         while !wanted.iter().all(|row| looks.found.contains_key(&row.member))
             && let Some((url, outcome)) = asked.next().await
         {
@@ -109,7 +109,7 @@ impl Looks {
                 break;
             }
             sleep(RETRY_AFTER).await;
-            join_all(looks.found.values_mut().map(Look::repeat).collect::<Vec<_>>()).await;
+            join_all(looks.found.values_mut().map(EtcdCheck::repeat).collect::<Vec<_>>()).await;
         }
         looks
     }
@@ -122,7 +122,7 @@ impl Looks {
             let has_answered = row.is_up() && row.extra.program.is_some();
             has_answered || self.found.contains_key(&row.member)
         };
-        let is_decided = |look: &Look| match &look.read {
+        let is_decided = |look: &EtcdCheck| match &look.read {
             Some(read) => read.as_ref().err().is_none_or(is_denied),
             None => false,
         };
@@ -135,7 +135,7 @@ impl Looks {
     /// partitioned from a quorum.
     pub(super) fn member_with_queries(&self) -> Option<Arc<Connection>> {
         let able = self.found.values().filter(|look| look.has_queries);
-        let is_current = |look: &Look| matches!(look.read, Some(Ok(())));
+        let is_current = |look: &EtcdCheck| matches!(look.read, Some(Ok(())));
         let best = able.min_by_key(|look| !is_current(look))?;
         let is_stale = matches!(best.read, Some(Err(_))) && self.found.values().any(is_current);
         (!is_stale).then(|| Arc::clone(&best.connection))
@@ -172,7 +172,8 @@ impl Looks {
                 mark_unreached(row, self.failure(row), has_quorum);
             }
         }
-        let is_finished = |look: &Look| look.migration.as_ref().is_ok_and(|it| it.was_finished);
+        let is_finished =
+            |look: &EtcdCheck| look.migration.as_ref().is_ok_and(|it| it.was_finished);
         Ok(!self.found.values().any(is_finished))
     }
 
@@ -189,24 +190,28 @@ impl Looks {
     }
 
     /// The reason for which a member was not found at its client URLs.
-    fn failure(&self, row: &Row) -> Unreached {
+    fn failure(&self, row: &Row) -> PeerUnreachable {
         let urls = &row.extra.client_urls;
         let Some((url, why)) = urls.iter().find_map(|url| self.failed.get_key_value(url)) else {
             let (fault, reason) = match urls.first() {
                 Some(url) => (Fault::OtherMember, format!("{url}: another member answers there")),
                 None => (Fault::Unreachable, "it has no client URL".to_owned()),
             };
-            return Unreached { fault, reason };
+            return PeerUnreachable { fault, reason };
         };
-        let Unreached { fault, reason } = io::Error::other(cause(why)).into();
+        let PeerUnreachable { fault, reason } = io::Error::other(cause(why)).into();
         let fault = if why.code() == Code::NotFound { Fault::OtherCluster } else { fault };
-        Unreached { fault, reason: format!("{url}: {reason}") }
+        PeerUnreachable { fault, reason: format!("{url}: {reason}") }
     }
 }
 
 /// Marks a member that has not responded. A failed TLS handshake shows that it runs. Without a
 /// confirmed quorum it still counts as down, so that no quorum is inferred from it.
-fn mark_unreached(row: &mut Row, Unreached { fault, reason }: Unreached, has_quorum: bool) {
+fn mark_unreached(
+    row: &mut Row,
+    PeerUnreachable { fault, reason }: PeerUnreachable,
+    has_quorum: bool,
+) {
     let node = &mut row.node;
     if fault == Fault::Untrusted && has_quorum {
         node.fault = Some(Fault::Unreachable);
@@ -217,11 +222,11 @@ fn mark_unreached(row: &mut Row, Unreached { fault, reason }: Unreached, has_quo
 }
 
 /// Checks the member at one client URL. Returns the URL, with the member's id and results.
-async fn look(
+async fn check_member(
     connection: Arc<Connection>,
     cluster: ClusterId,
     limit: Duration,
-) -> (String, Result<(String, Look), Status>) {
+) -> (String, Result<(String, EtcdCheck), Status>) {
     let url = connection.url.clone();
     let status = match status(&connection, limit).await {
         Ok(status) => status,
@@ -239,11 +244,11 @@ async fn look(
         connection.call("/kat.migration.Migration/Finish", finish, limit),
     );
     let has_queries = ping.is_ok();
-    let look = Look { connection, status, read, tried_seconds: 0, has_queries, migration };
+    let look = EtcdCheck { connection, status, read, tried_seconds: 0, has_queries, migration };
     (url, Ok((MemberId(header.member_id).to_string(), look)))
 }
 
-impl Look {
+impl EtcdCheck {
     async fn repeat(&mut self) {
         self.read = read(&self.connection, self.status.is_learner).await;
         if let Ok(status) = status(&self.connection, APPLY_WITHIN).await {

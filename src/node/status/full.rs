@@ -6,11 +6,11 @@
 
 use serde_json::Value;
 
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, NodeFacts, Problem, Role};
 use kat_proto::units::size;
-use kat_server::member::status::{Cause, Program, WARNING_PERCENT};
+use kat_server::member::status::{FullStoreCause, Program, WARNING_PERCENT};
 
 const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
 /// The lag, in seconds, above which the archive counts as behind the store.
@@ -47,21 +47,25 @@ fn percent(facts: &NodeFacts) -> Option<i64> {
 
 /// Returns what fills a member's store. An unreported size counts as history, whose remedy loses no
 /// key.
-fn cause(facts: &NodeFacts) -> Cause {
+fn cause(facts: &NodeFacts) -> FullStoreCause {
     let or_total = |bytes| if bytes > 0 { bytes } else { facts.store_bytes.unsigned_abs() };
     let (in_use, quota) = (or_total(facts.snapshot_bytes), facts.quota_bytes.unsigned_abs());
-    Cause::of(in_use, facts.history.as_ref().map_or(in_use, |it| it.bytes), or_total(quota))
+    FullStoreCause::of(
+        in_use,
+        facts.history.as_ref().map_or(in_use, |it| it.bytes),
+        or_total(quota),
+    )
 }
 
 fn contents(facts: &NodeFacts) -> String {
     match (cause(facts), &facts.history) {
-        (Cause::Freed, _) => format!("; only {} are in use", size(facts.snapshot_bytes)),
+        (FullStoreCause::Freed, _) => format!("; only {} are in use", size(facts.snapshot_bytes)),
         (_, None) => String::new(),
-        (Cause::History, Some(history)) => {
+        (FullStoreCause::History, Some(history)) => {
             let mostly = if history.prefix.is_empty() { "" } else { ", mostly of " };
             format!("; {} are history{mostly}{}", size(history.bytes), history.prefix)
         }
-        (Cause::Live, Some(_)) => {
+        (FullStoreCause::Live, Some(_)) => {
             let large = facts.large_prefixes.iter();
             let parts = large.map(|it| format!(", {} has {}", it.prefix, size(it.bytes)));
             format!("; live keys fill it{}", String::from_iter(parts))
@@ -71,7 +75,7 @@ fn contents(facts: &NodeFacts) -> String {
 
 fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let largest = status.facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
-    let (mib, has_nodes) = ((2 * largest).div_ceil(1 << 20), status.setup == Setup::Nodes);
+    let (mib, has_nodes) = ((2 * largest).div_ceil(1 << 20), status.setup == ClusterSetup::Nodes);
     let raise = match has_nodes {
         true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
         false => format!(
@@ -89,19 +93,21 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let setting = status.setup.advice("storeCompactionHours", "--auto-compaction-retention");
     let loss = loss_by_compaction(status);
     let (words, commands) = match cause(worst) {
-        Cause::Freed if has_nodes => ("wait: the nodes free the rest".to_owned(), [None; 2]),
-        Cause::Freed => ("free the rest".to_owned(), [None, defrag]),
-        Cause::History if worst.history.is_none() => (
+        FullStoreCause::Freed if has_nodes => {
+            ("wait: the nodes free the rest".to_owned(), [None; 2])
+        }
+        FullStoreCause::Freed => ("free the rest".to_owned(), [None, defrag]),
+        FullStoreCause::History if worst.history.is_none() => (
             format!(
                 "if it stays full after a compaction, {raise}. First compact the history{loss}"
             ),
             [Some(&*compact), defrag],
         ),
-        Cause::History => (
+        FullStoreCause::History => (
             format!("compact the history, which keeps all keys ({setting} limits it){loss}"),
             [Some(&*compact), defrag],
         ),
-        Cause::Live => {
+        FullStoreCause::Live => {
             let choice = "if you know keys that no client needs, remove them and ask again";
             let then = if disarm.is_some() { ", and then" } else { "" };
             (format!("{choice}. Otherwise, with room on the disks, {raise}{then}"), [None; 2])

@@ -6,11 +6,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::context::facts::NodeStatus;
-use kat_server::member::status::{Extra, Notes, Program, Row};
+use kat_server::member::status::{Notes, Program, Row, RowExtras};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Shown {
+struct RowJson {
     #[serde(flatten)]
     node: NodeStatus,
     program: Option<Program>,
@@ -23,17 +23,17 @@ struct Shown {
 
 pub(super) fn serialize<S: Serializer>(rows: &[Row], to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(rows.iter().cloned().map(|Row { node, extra }| {
-        let Extra { program, is_way_back_closed, client_urls, notes } = extra;
+        let RowExtras { program, is_way_back_closed, client_urls, notes } = extra;
         let can_go_back = is_way_back_closed.map(|it| !it);
-        Shown { node, program, can_go_back, client_urls, details: notes.details }
+        RowJson { node, program, can_go_back, client_urls, details: notes.details }
     }))
 }
 
 pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<Row>, D::Error> {
-    let row = |Shown { node, program, can_go_back, client_urls, details }| {
+    let row = |RowJson { node, program, can_go_back, client_urls, details }| {
         let (mut notes, is_way_back_closed) = (Notes::default(), can_go_back.map(|it| !it));
         notes.details = details;
-        Row { node, extra: Extra { program, is_way_back_closed, client_urls, notes } }
+        Row { node, extra: RowExtras { program, is_way_back_closed, client_urls, notes } }
     };
     Ok(Vec::deserialize(from)?.into_iter().map(row).collect())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::migration::{self, Phase};
-use super::tally::answers;
+use super::tally::is_responding_voter;
 use crate::context::facts::NodeFacts;
 use kat_server::member::status::{Line, Program, Row};
 
@@ -50,7 +50,7 @@ fn no_backups(rows: &[Row]) -> Option<Line> {
 fn unchecked_links(rows: &[Row]) -> Option<String> {
     let is_silent =
         |row: &&Row| row.checks().is_none_or(|it| it.reached.is_empty() && it.unreached.is_empty());
-    let voters = rows.iter().filter(|row| answers(row));
+    let voters = rows.iter().filter(|row| is_responding_voter(row));
     let names = Vec::from_iter(voters.clone().filter(is_silent).map(Row::name)).join(", ");
     (voters.count() > 2 && !names.is_empty())
         .then(|| format!("the connections from {names} to the other voters"))

@@ -9,7 +9,7 @@ use kat_server::member::status::Row;
 const PUNCTUATION: [char; 3] = [',', ':', ';'];
 
 /// Merges problems, as in "each of a, b uses 90MiB/95MiB of memory".
-pub(super) fn alike(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem> {
+pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem> {
     let mut groups: Vec<(Problem, Vec<String>)> = Vec::new();
     'next: for problem in problems {
         for (merged, texts) in &mut groups {

@@ -18,7 +18,7 @@ pub(crate) enum Phase {
 
 /// Returns the migration phase; `None` for a cluster that kat has created. Also updates each row's
 /// `is_way_back_closed` to agree with the phase.
-pub(super) fn settle(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
+pub(super) fn resolve_phase(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
     let runs_kat = rows.iter().any(|row| row.extra.program == Some(Program::Kat));
     let is_closed = rows.iter().any(|row| row.extra.is_way_back_closed == Some(true));
     for Row { extra, .. } in rows {

@@ -54,7 +54,7 @@ pub(super) use monitor::{is_private, run};
 pub(super) use own::{add_facts, leader_name};
 pub use problems::judge;
 pub use remote::at_endpoints;
-pub use setup::Setup;
+pub use setup::ClusterSetup;
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};
 pub(super) use stuck::stuck_voters;
 pub use verdict::Verdict;

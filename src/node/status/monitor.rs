@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::own;
 use super::problems;
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, Problem};
 use crate::context::node::NodeContext;
@@ -51,7 +51,7 @@ pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), 
     let mut survey = Box::pin(local.observer.survey()).await;
     let judge = |survey| {
         let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
-        let mut verdict = problems::judge(survey, Setup::Nodes, name, uid);
+        let mut verdict = problems::judge(survey, ClusterSetup::Nodes, name, uid);
         if let Some(by) = local.memory.findings().replaced_by {
             mark_replaced(&mut verdict, replaced(&by, &local.paths.data_dir));
         }
@@ -102,7 +102,7 @@ fn publish(local: &NodeContext, status: &Verdict) {
         ),
     ];
     let complaint = (status.health != Health::Ok).then(|| status.summary.clone());
-    local.memory.note(|findings| (findings.complaint, findings.cluster) = (complaint, gauges));
+    local.memory.update(|findings| (findings.complaint, findings.cluster) = (complaint, gauges));
 }
 
 #[cfg(test)]

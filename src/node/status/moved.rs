@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use super::tally::answers;
+use super::tally::is_responding_voter;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::endpoint::Endpoint;
@@ -13,7 +13,7 @@ use kat_server::member::status::Row;
 /// Explains a missing quorum if this node's address has changed. The other nodes have then probably
 /// moved too, so the usual advice to start them or to recover would be wrong.
 pub(super) fn without_quorum(status: &Verdict) -> Option<Vec<Problem>> {
-    let answering = status.nodes.iter().filter(|node| answers(node)).count();
+    let answering = status.nodes.iter().filter(|node| is_responding_voter(node)).count();
     if status.has_quorum || answering > status.voters / 2 {
         return None;
     }

@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 
 use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
-use crate::context::memory::TAKE_OVER;
+use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
-use crate::data_dir::state_file::Record;
-use crate::pki::Ledger;
+use crate::data_dir::state_file::NodeRecord;
+use crate::pki::CertificateLedger;
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{RangeRequest, range_request};
@@ -37,7 +37,7 @@ pub(crate) fn add_facts(local: &NodeContext) {
                 "{name} saves its backups to {own}, because {taken} has those of another data \
                  directory"
             );
-            notes.problem(Health::Degraded, text, TAKE_OVER);
+            notes.problem(Health::Degraded, text, CLAIM_BACKUP_PATH_HINT);
         }
     });
 }
@@ -46,10 +46,10 @@ pub(crate) fn add_facts(local: &NodeContext) {
 /// written to disk, so the thread that carries raft messages must read the cache instead.
 pub(super) fn note_client_certificates(local: &NodeContext) {
     let issued = newest_of_each_client(&local.access.ledger());
-    local.memory.note(|findings| findings.client_certificates = issued);
+    local.memory.update(|findings| findings.client_certificates = issued);
 }
 
-fn newest_of_each_client(ledger: &Ledger) -> Vec<ClientCertificate> {
+fn newest_of_each_client(ledger: &CertificateLedger) -> Vec<ClientCertificate> {
     let mut newest = BTreeMap::new();
     for client in ledger.clients.values().filter(|it| !ledger.revokes_client(&it.name, it.issued)) {
         let times = newest.entry(client.name.clone()).or_insert((i64::MIN, 0));
@@ -78,7 +78,7 @@ async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
         kat_leader,
         peer_urls: local.location.peer_urls(),
         listen_address: Some(local.location.config().address.ip),
-        lost_address: local.location.lost(),
+        lost_address: local.location.lost_address(),
         is_unreached: local.location.is_unreached(),
         ..facts
     }
@@ -95,7 +95,7 @@ async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
 /// Reads the KAT Leader from the local store. Only the leader's own node knows since when it leads.
 fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
     let name = leader_name(&local.replica)?;
-    let held = |record: Record| record.election_key;
+    let held = |record: NodeRecord| record.election_key;
     let held = (name == local.config.node_name).then(|| local.record().ok().and_then(held));
     Some(KatLeader { name, since: held.flatten().and_then(|key| key.since) })
 }

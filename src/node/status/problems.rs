@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 
 use super::certificates::late_seconds;
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use super::{authority, certificates, full, merge, moved, quotas, room, voters};
 use crate::context::facts::{Alarm, Health, NodeFacts, Problem, Role};
@@ -16,20 +16,20 @@ use kat_server::member::status::{Row, Survey};
 
 /// The maximum clock skew between members, in milliseconds, that is not reported. Certificates,
 /// tokens and logs need clocks that agree; raft does not.
-const CLOCK_MILLIS_MAX: u64 = 1000;
+const CLOCK_SKEW_MILLIS_MAX: u64 = 1000;
 /// How many backup intervals may pass without a backup before that is a problem.
-const INTERVALS_MAX: u64 = 3;
+const MISSED_BACKUPS_MAX: u64 = 3;
 /// The seconds after its start that a node has for the backup that was due while it was stopped.
-const SETTLED_SECONDS: u64 = 120;
+const STARTUP_GRACE_SECONDS: u64 = 120;
 /// The fix shown instead of `etcdctl alarm disarm` while that command would also clear `CORRUPT`.
 const AFTER_CORRUPT: &str = "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
 /// The lag, in log entries, above which a learner is reported as not caught up.
-const LAG_MAX: u64 = 100;
+const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 
 /// Computes a cluster's health and problems from a survey of its members.
-pub fn judge(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
-    let mut verdict = Verdict::counted(survey, setup, cluster, uid);
-    verdict.add(merge::alike(find(&verdict), &verdict.nodes));
+pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) -> Verdict {
+    let mut verdict = Verdict::from_survey(survey, setup, cluster, uid);
+    verdict.add(merge::merge_similar(find(&verdict), &verdict.nodes));
     verdict
 }
 
@@ -58,7 +58,7 @@ fn find(status: &Verdict) -> Vec<Problem> {
     found
 }
 
-fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
+fn alarms(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     let newest = status.facts().max_by_key(|facts| facts.applied_index);
     let (mut found, mut is_at_quota) = (Vec::new(), false);
     let alarms = newest.iter().flat_map(|facts| &facts.alarms);
@@ -112,7 +112,7 @@ fn disk(facts: &NodeFacts) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
 }
 
-fn certificate(facts: &NodeFacts, now: Timestamp, setup: Setup) -> Option<Problem> {
+fn certificate(facts: &NodeFacts, now: Timestamp, setup: ClusterSetup) -> Option<Problem> {
     let left = facts.certificate_ends?.as_second() - now.as_second();
     let time = duration(left.unsigned_abs());
     let late = late_seconds(i64::from(facts.certificate_days) * 24 * 3600);
@@ -130,7 +130,7 @@ fn certificate(facts: &NodeFacts, now: Timestamp, setup: Setup) -> Option<Proble
     Some(Problem::new(health, text, fix))
 }
 
-fn slow_disk(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
+fn slow_disk(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
     (heartbeat > 0 && millis > f64::from(heartbeat)).then(|| {
@@ -149,7 +149,7 @@ fn slow_disk(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
 
 fn clock(node: &Row, seen_by: &str) -> Option<Problem> {
     let ahead = node.clock_ahead_millis?;
-    if ahead.unsigned_abs() <= CLOCK_MILLIS_MAX {
+    if ahead.unsigned_abs() <= CLOCK_SKEW_MILLIS_MAX {
         return None;
     }
     let (time, way) = (
@@ -161,7 +161,8 @@ fn clock(node: &Row, seen_by: &str) -> Option<Problem> {
 }
 
 fn learner(node: &Row) -> Option<Problem> {
-    let lag = node.lag.filter(|lag| node.role == Role::Learner && *lag > LAG_MAX)?;
+    let lag =
+        node.lag.filter(|lag| node.role == Role::Learner && *lag > LEARNER_LAG_ENTRIES_MAX)?;
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
     let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
     Some(Problem::new(Health::Ok, text, fix))
@@ -180,14 +181,14 @@ fn unfinished_join(node: &Row) -> Option<Problem> {
 /// Reports a node whose backup is overdue. The age is measured by that node's own clock, at its
 /// last response.
 fn backup(node: &Row) -> Option<Problem> {
-    let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > SETTLED_SECONDS)?;
+    let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > STARTUP_GRACE_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
     if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {
         return None;
     }
     let age = |time: Timestamp| (facts.now.as_second() - time.as_second()).max(0).unsigned_abs();
     let age = facts.backed_up.map_or(facts.up_seconds, age);
-    (age > INTERVALS_MAX * interval).then(|| {
+    (age > MISSED_BACKUPS_MAX * interval).then(|| {
         let (name, age, interval) = (&node.name, duration(age), duration(interval));
         let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
         let fix = "read there why: journalctl -g 'No backup' -u kat-agent";

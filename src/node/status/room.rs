@@ -1,14 +1,14 @@
 //! Warns of a member whose disk has no space for a snapshot beside its store. After an outage the
 //! member would need a repair, which needs two other healthy members.
 
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::units::size;
 
 /// Reports the members that lack the space for a snapshot, or will when the store has grown by
 /// half.
-pub(super) fn problems(status: &Verdict, setup: Setup) -> Vec<Problem> {
+pub(super) fn problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     if status.nodes.len() < 2 {
         return Vec::new();
     }
@@ -17,7 +17,7 @@ pub(super) fn problems(status: &Verdict, setup: Setup) -> Vec<Problem> {
     status.facts().filter_map(|facts| problem(facts, store, setup)).collect()
 }
 
-fn problem(facts: &NodeFacts, store: u64, setup: Setup) -> Option<Problem> {
+fn problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {
         // A nearly full disk is reported separately, with the same remedy.

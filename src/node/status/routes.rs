@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::verdict::Verdict;
 use super::{fix, monitor};
-use crate::admin::Refusal;
+use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 
@@ -35,11 +35,11 @@ pub(crate) fn register(local: &NodeContext) {
     });
 }
 
-async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
+async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, ErrorResponse> {
     Ok(Json(monitor::status(&local).await?))
 }
 
-async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
+async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>, ErrorResponse> {
     let mut verdict = monitor::verdicts(&local).await?.1;
     fix::direct(&mut verdict, &[], &|all| variables(&local, all));
     Ok(Json(verdict))

@@ -34,7 +34,7 @@ pub(super) fn count(nodes: &mut [Row]) -> Tally {
     let takes_writes = has_quorum && !has_alarm && !is_unconfirmed(nodes);
     Tally {
         voters,
-        voters_up: nodes.iter().filter(|node| counts(node)).count(),
+        voters_up: nodes.iter().filter(|node| is_healthy_voter(node)).count(),
         tolerates: match takes_writes {
             true => nodes.iter().filter(|node| is_reliable(node)).count().saturating_sub(majority),
             false => 0,
@@ -49,17 +49,18 @@ pub(super) fn stall(node: &Row) -> Option<&str> {
 }
 
 /// Whether a member is a voter that answers.
-pub(super) fn answers(node: &Row) -> bool {
+pub(super) fn is_responding_voter(node: &Row) -> bool {
     node.role == Role::Voter && node.is_up()
 }
 
-fn counts(node: &Row) -> bool {
-    answers(node) && node.fault.is_none()
+fn is_healthy_voter(node: &Row) -> bool {
+    is_responding_voter(node) && node.fault.is_none()
 }
 
 /// Whether a member is a voter that a quorum can rely on.
 fn is_reliable(node: &Row) -> bool {
-    counts(node) && !node.fresh().and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
+    is_healthy_voter(node)
+        && !node.fresh().and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
 }
 
 /// Whether members have tried a linearizable read, and none has succeeded.
@@ -95,9 +96,11 @@ fn mark_behind(nodes: &mut [Row]) {
 
 /// Marks the voters outside the largest group whose members all reach one another.
 fn mark_partitioned(nodes: &mut [Row]) {
-    let candidates: Vec<_> = nodes.iter().filter(|node| counts(node)).collect();
+    let candidates: Vec<_> = nodes.iter().filter(|node| is_healthy_voter(node)).collect();
     let group: Vec<_> = largest_group(candidates).iter().map(|it| it.member.clone()).collect();
-    for node in nodes.iter_mut().filter(|node| counts(node) && !group.contains(&node.member)) {
+    for node in
+        nodes.iter_mut().filter(|node| is_healthy_voter(node) && !group.contains(&node.member))
+    {
         node.fault = Some(Fault::Partitioned);
     }
 }
@@ -126,7 +129,7 @@ pub(super) fn broken_link<'a>(from: &'a Row, to: &Row) -> Option<&'a str> {
 
 /// Whether writes are served, or will be when a running election ends.
 fn has_quorum(nodes: &[Row], majority: usize) -> bool {
-    let answering = || nodes.iter().filter(|node| answers(node));
+    let answering = || nodes.iter().filter(|node| is_responding_voter(node));
     if answering().count() < majority {
         // If a read has succeeded, voters that this node cannot reach have confirmed it.
         return nodes.iter().any(Row::is_current);

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::migration::{self, Phase};
-use super::setup::Setup;
+use super::setup::ClusterSetup;
 use super::{lines, tally};
 use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
 use kat_server::member::status::{Line, Row, Survey};
@@ -37,7 +37,7 @@ pub struct Verdict {
     pub nodes: Vec<Row>,
     pub problems: Vec<Problem>,
     #[serde(default)]
-    pub setup: Setup,
+    pub setup: ClusterSetup,
     /// The phase of a migration from etcd, if there is one.
     migration: Option<Phase>,
     /// The lines that `kat-agent status` prints below the table of members.
@@ -51,11 +51,16 @@ pub struct Verdict {
 impl Verdict {
     /// Builds a verdict from a survey, and counts its voters. The problems and the summary stay
     /// empty.
-    pub(super) fn counted(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
+    pub(super) fn from_survey(
+        survey: Survey,
+        setup: ClusterSetup,
+        cluster: String,
+        uid: String,
+    ) -> Verdict {
         let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
         nodes.iter_mut().for_each(|row| row.extra.notes.reveal());
-        let migration = migration::settle(&mut nodes, is_compatible);
+        let migration = migration::resolve_phase(&mut nodes, is_compatible);
         let tally::Tally { voters, voters_up, tolerates, has_quorum } = tally::count(&mut nodes);
         let facts: Vec<NodeFacts> = nodes.iter().filter_map(Row::fresh).cloned().collect();
         let age = |it: &&NodeFacts| (it.raft_leader.is_some(), it.term, it.applied_index);
@@ -114,7 +119,7 @@ impl Verdict {
             self.summary.extend(["; ", &worst.text]);
         }
         let is_minority = all.filter_map(Row::fresh).count() <= voters / 2;
-        if self.setup == Setup::EtcdApi && has_quorum && is_minority {
+        if self.setup == ClusterSetup::EtcdApi && has_quorum && is_minority {
             self.summary += "; the cluster has a quorum, so more voters run than answer here";
         }
     }

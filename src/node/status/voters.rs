@@ -4,8 +4,8 @@
 //! is closed and no other node reaches it. Without a quorum, the cluster may have been replaced on
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
-use super::setup::Setup;
-use super::tally::{answers, broken_link, is_unconfirmed, stall};
+use super::setup::ClusterSetup;
+use super::tally::{broken_link, is_responding_voter, is_unconfirmed, stall};
 use super::verdict::Verdict;
 use crate::context::facts::{Fault, Health, Problem, Role};
 use kat_proto::units::{duration, size};
@@ -23,15 +23,15 @@ const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to 
 /// The equivalent of `UNLESS_REPLACED` for members that another supervisor runs.
 const UNLESS_RESTORED: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
-const COMPARE: &str = "wait for the election. If none succeeds, compare the members: etcdctl \
-                       endpoint status --cluster -w table";
+const COMPARE_MEMBERS_HINT: &str = "wait for the election. If none succeeds, compare the members: \
+                       etcdctl endpoint status --cluster -w table";
 
-fn read_log(setup: Setup) -> &'static str {
+fn read_log(setup: ClusterSetup) -> &'static str {
     setup.advice("read its log: journalctl -u kat-agent", "read its log")
 }
 
 /// Finds the problems of the quorum, and those of each member.
-pub(crate) fn find(status: &Verdict, setup: Setup) -> Vec<Problem> {
+pub(crate) fn find(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     let mut found: Vec<_> = quorum(status, setup).into_iter().collect();
     found.extend(status.nodes.iter().filter_map(|node| down(node, status, setup)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
@@ -45,10 +45,10 @@ pub(crate) fn find(status: &Verdict, setup: Setup) -> Vec<Problem> {
 }
 
 fn answering(status: &Verdict) -> usize {
-    status.nodes.iter().filter(|node| answers(node)).count()
+    status.nodes.iter().filter(|node| is_responding_voter(node)).count()
 }
 
-fn quorum(status: &Verdict, setup: Setup) -> Option<Problem> {
+fn quorum(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     let Verdict { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
     if !has_quorum && answering(status) < needed {
@@ -73,17 +73,17 @@ fn quorum(status: &Verdict, setup: Setup) -> Option<Problem> {
     }
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(Problem::new(Health::Critical, text, COMPARE));
+        return Some(Problem::new(Health::Critical, text, COMPARE_MEMBERS_HINT));
     }
     let knows_leader = status.facts().any(|it| it.raft_leader.is_some());
     let is_out_of_reach = knows_leader && answering(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
-        return Some(Problem::new(Health::Degraded, text, COMPARE));
+        return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
     if is_unconfirmed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
-        return Some(Problem::new(Health::Degraded, text, COMPARE));
+        return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
     (*voters == 2).then(|| {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
@@ -104,7 +104,7 @@ pub(super) fn unchecked(row: &Row) -> Option<Problem> {
     Some(Problem::new(row.health_without(), text, ADD_ENDPOINT))
 }
 
-fn down(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
+fn down(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     if node.is_up() {
         return None;
     }
@@ -129,17 +129,17 @@ fn down(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
         return Some(Problem::new(node.health_without(), text, fix));
     }
     // With etcd's API, the reason already names the client URL that was tried.
-    let at = if setup == Setup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
+    let at = if setup == ClusterSetup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
     Some(Problem::new(node.health_without(), text, remedy(node, status, setup)))
 }
 
 /// The advice for a member that does not answer.
-fn remedy(node: &Row, status: &Verdict, setup: Setup) -> String {
+fn remedy(node: &Row, status: &Verdict, setup: ClusterSetup) -> String {
     let name = &node.name;
     // If the quorum includes voters that do not respond here, this member may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
-    if setup == Setup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
+    if setup == ClusterSetup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
         return format!("it may run: {ADD_ENDPOINT}");
     }
     let on_node = format!("run   kat-agent status   on {name}");
@@ -171,7 +171,8 @@ fn remedy(node: &Row, status: &Verdict, setup: Setup) -> String {
 
 /// Reports the voters that respond to this node, but to which the voter `from` cannot connect.
 fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
-    let targets = status.nodes.iter().filter(|to| answers(from) && answers(to));
+    let targets =
+        status.nodes.iter().filter(|to| is_responding_voter(from) && is_responding_voter(to));
     let describe = |to: &Row| {
         let reason = broken_link(from, to)?;
         Some(format!("{} at {} ({reason})", to.name, to.peer_urls.join(", ")))
@@ -186,7 +187,7 @@ fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
 }
 
 /// Reports a member that responds, but says that one of its components is stalled.
-fn stuck(node: &Row, setup: Setup) -> Option<Problem> {
+fn stuck(node: &Row, setup: ClusterSetup) -> Option<Problem> {
     let text = format!("{} is stuck: {}", node.name, stall(node)?);
     let fix = format!(
         "check its disk and its kernel log; it resumes when the disk does. If it does not, {}",
@@ -205,7 +206,7 @@ fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
 }
 
 /// Reports a voter that runs, but has not applied the committed entries.
-fn behind(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
+fn behind(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }

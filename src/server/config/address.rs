@@ -13,7 +13,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 
-use super::interfaces::{self, is_here, source_toward};
+use super::interfaces::{self, is_local_address, source_toward};
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// The value of `advertiseAddress` with which the node chooses its address.
@@ -49,7 +49,7 @@ impl Address {
     /// Returns whether an IP address is assigned to this machine.
     #[doc(hidden)]
     pub fn is_here(ip: IpAddr) -> bool {
-        is_here(ip)
+        is_local_address(ip)
     }
 
     /// Finds the address for a value of `advertiseAddress`. `last` is the node's IP address at its
@@ -60,13 +60,13 @@ impl Address {
     pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
         if field == AUTO {
-            let kept = last.filter(|ip| is_here(*ip)).map(interfaces::stable);
+            let kept = last.filter(|ip| is_local_address(*ip)).map(interfaces::stable);
             let ip = kept.or_else(source).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
             return (Address::of_ip(ip), Ok(()));
         }
         let named = |ip| Address { host: field.to_owned(), ip };
         if let Ok(ip) = field.parse::<IpAddr>() {
-            let here = Some(ip).filter(|ip| is_here(*ip));
+            let here = Some(ip).filter(|ip| is_local_address(*ip));
             return (named(here.or_else(source).unwrap_or(ip)), Ok(()));
         }
         let found: Vec<_> = match (field, 0).to_socket_addrs() {
@@ -79,7 +79,7 @@ impl Address {
         // Some systems resolve their own host name to loopback, which other nodes cannot reach.
         let is_local = ["localhost", "localhost.localdomain"].contains(&field);
         let mut usable = found.iter().copied().filter(|ip| is_local || !ip.is_loopback());
-        let ip = usable.find(|ip| is_here(*ip)).or_else(source);
+        let ip = usable.find(|ip| is_local_address(*ip)).or_else(source);
         let ip = ip.or(found.first().copied()).unwrap_or(Ipv4Addr::LOCALHOST.into());
         (named(ip), Ok(()))
     }
@@ -88,7 +88,7 @@ impl Address {
 /// The source address of the default route, or the address of the first interface.
 fn source() -> Option<IpAddr> {
     let first = || interfaces::all().first().map(|(_, ip)| *ip);
-    interfaces::of_default_routes().next().or_else(first)
+    interfaces::default_route_sources().next().or_else(first)
 }
 
 #[cfg(test)]

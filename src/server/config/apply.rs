@@ -1,7 +1,7 @@
 //! Computes the changes that `kat-agent config apply` makes to an existing cluster's configuration.
 //!
-//! The command reads the file, and sends its fields as [`Wanted`] to a running node. The node
-//! compares them with the configuration in the store. Fields that the file does not have stay
+//! The command reads the file, and sends its fields as [`DesiredFields`] to a running node. The
+//! node compares them with the configuration in the store. Fields that the file does not have stay
 //! as they are.
 
 use std::fmt;
@@ -9,16 +9,16 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
-use super::diagnose::{Invalid, Kind, Problem};
-use super::fields::{FIELDS, Field, LATER, LIVE, Scope, find};
-use super::inputs::{Inputs, Origin, Purpose, Stored};
+use super::diagnose::{InvalidConfig, Problem, ProblemKind};
+use super::fields::{FIELDS, Field, LIVE, RESERVED, Scope, find};
+use super::inputs::{Inputs, Origin, Purpose, StoredConfig};
 use super::load::{Config, parse};
 use super::spec::Spec;
 use super::value::Value;
 
 /// The fields that a configuration file sets, as `config apply` sends them to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct DesiredFields {
     /// The cluster's name, from `metadata.name`.
     pub cluster: String,
     /// The values of all other fields, by dotted path.
@@ -28,7 +28,7 @@ pub struct Wanted {
 /// The time at which a configuration change takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Effect {
+pub enum ChangeTiming {
     /// At once, on all nodes.
     Now,
     /// On each node when it restarts.
@@ -47,12 +47,12 @@ pub struct Change {
     /// The new value.
     pub to: Json,
     /// The time at which the change takes effect.
-    pub effect: Effect,
+    pub effect: ChangeTiming,
 }
 
 /// A configuration change that was refused, so the field keeps its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refused {
+pub struct RefusedChange {
     /// The dotted path of the field.
     pub field: String,
     /// The reason for the refusal.
@@ -65,30 +65,30 @@ pub struct Changes {
     /// The accepted changes.
     pub changed: Vec<Change>,
     /// The refused changes.
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RefusedChange>,
 }
 
 impl Config {
     /// Returns the fields that the configuration file sets.
-    pub fn wanted(&self) -> Wanted {
+    pub fn wanted(&self) -> DesiredFields {
         let is_written = |field: &&Field| {
             field.path != "metadata.name"
                 && matches!(self.origins.get(field.path), Some(Origin::File(_)))
         };
         let written = FIELDS.iter().filter(is_written);
         let fields = written.map(|it| (it.path.to_owned(), self.spec.values[it.path].clone()));
-        Wanted { cluster: self.name.clone(), fields: fields.collect() }
+        DesiredFields { cluster: self.name.clone(), fields: fields.collect() }
     }
 
     /// Returns the paths of the file's fields that are reserved for later versions of KAT.
     pub fn reserved(&self) -> Vec<&'static str> {
         let written = self.wanted().fields;
-        let reserved = FIELDS.iter().filter(|field| field.change == LATER);
+        let reserved = FIELDS.iter().filter(|field| field.change == RESERVED);
         reserved.map(|field| field.path).filter(|path| written.contains_key(*path)).collect()
     }
 }
 
-impl Wanted {
+impl DesiredFields {
     /// Compares the fields with the stored configuration `cluster_json`, and returns the changes
     /// and the new configuration. `node` is the configuration of the node that compares. `refuse`
     /// returns the reason why a field may not have its new value, or `None` to accept the value.
@@ -100,7 +100,7 @@ impl Wanted {
         cluster_json: &str,
         node: &Config,
         refuse: impl Fn(&str, &Json) -> Option<String>,
-    ) -> Result<(Changes, Spec), Invalid> {
+    ) -> Result<(Changes, Spec), InvalidConfig> {
         let mut spec = Spec::from_cluster_json(cluster_json)?;
         let mut changes = Changes::default();
         for (path, to) in &self.fields {
@@ -114,14 +114,14 @@ impl Wanted {
                            startup: restart the node with this file";
             let why = (field.scope == Scope::Node).then(|| of_node.to_owned());
             if let Some(why) = why.or_else(|| refuse(field.path, &to)) {
-                changes.refused.push(Refused { field: path.clone(), why });
+                changes.refused.push(RefusedChange { field: path.clone(), why });
                 continue;
             }
             spec.values.insert(field.path, to.clone());
             changes.changed.push(Change { field: path.clone(), from, to, effect: effect(field) });
         }
         let spec = Spec::new(spec.values);
-        let stored = Stored { name: self.cluster.clone(), cluster_json: spec.cluster_json() };
+        let stored = StoredConfig { name: self.cluster.clone(), cluster_json: spec.cluster_json() };
         let inputs = Inputs {
             purpose: Purpose::Look,
             stored: Some(stored),
@@ -152,29 +152,30 @@ pub fn differences(older: &str, newer: &str) -> Vec<Change> {
     changed.map(change).collect()
 }
 
-fn effect(field: &Field) -> Effect {
+fn effect(field: &Field) -> ChangeTiming {
     match field.change {
-        LIVE => Effect::Now,
-        LATER => Effect::Later,
-        _ => Effect::Restart,
+        LIVE => ChangeTiming::Now,
+        RESERVED => ChangeTiming::Later,
+        _ => ChangeTiming::Restart,
     }
 }
 
 /// Validates a field of a request, which another version of `config apply` may have sent.
 fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
     let fix = "run the command with the same binary as the node";
-    let unknown = || Problem::new(Kind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
+    let unknown =
+        || Problem::new(ProblemKind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
     let field = find(path).ok_or_else(unknown)?;
     let read = field.read(&Value::of_json(value));
-    Ok((field, read.map_err(|why| Problem::new(Kind::BAD_VALUE, why.what, fix))?))
+    Ok((field, read.map_err(|why| Problem::new(ProblemKind::BAD_VALUE, why.what, fix))?))
 }
 
-impl fmt::Display for Effect {
+impl fmt::Display for ChangeTiming {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Effect::Now => "in effect now",
-            Effect::Restart => "when each node restarts",
-            Effect::Later => "reserved: nothing reads it yet",
+            ChangeTiming::Now => "in effect now",
+            ChangeTiming::Restart => "when each node restarts",
+            ChangeTiming::Later => "reserved: nothing reads it yet",
         })
     }
 }

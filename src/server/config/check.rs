@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::inputs::Origin;
 use super::layers::Layers;
-use super::listen::ALWAYS;
+use super::listen::CLIENT_TLS_ALWAYS;
 use super::spec::Spec;
 use kat_proto::endpoint::Endpoint;
 
@@ -95,7 +95,7 @@ impl Layers<'_> {
             self.conflict(&[field], what, hint, "name one address, or leave the field out");
         } else if field == "etcdClientURLs"
             && !url.is_secure
-            && self.values["tls.clientTLS"] == ALWAYS
+            && self.values["tls.clientTLS"] == CLIENT_TLS_ALWAYS
         {
             let what = format!("{field} has {url}, but tls.clientTLS is always");
             self.conflict(&[field, "tls.clientTLS"], what, "plaintext", "use https://");

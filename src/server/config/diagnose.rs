@@ -13,44 +13,44 @@ use serde_json::json;
 pub(super) const PROBLEMS_MAX: usize = 20;
 
 /// The maximum number of characters of a source line that are shown around its carets.
-const EXCERPT_MAX: usize = 120;
+const EXCERPT_CHARS_MAX: usize = 120;
 
 /// A kind of configuration error: its stable error code, and the exit code that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kind(pub(super) &'static (&'static str, u8));
+pub struct ProblemKind(pub(super) &'static (&'static str, u8));
 
-impl Kind {
+impl ProblemKind {
     /// The configuration file cannot be read.
-    pub const UNREADABLE: Kind = Kind(&("KAT-E0001", 6));
+    pub const UNREADABLE: ProblemKind = ProblemKind(&("KAT-E0001", 6));
     /// The file is not valid YAML, or uses unsupported YAML features.
-    pub const SYNTAX: Kind = Kind(&("KAT-E0002", 6));
+    pub const SYNTAX: ProblemKind = ProblemKind(&("KAT-E0002", 6));
     /// The configuration has an unknown field.
-    pub const UNKNOWN_FIELD: Kind = Kind(&("KAT-E0003", 6));
+    pub const UNKNOWN_FIELD: ProblemKind = ProblemKind(&("KAT-E0003", 6));
     /// A field appears twice.
-    pub const DUPLICATE_FIELD: Kind = Kind(&("KAT-E0004", 6));
+    pub const DUPLICATE_FIELD: ProblemKind = ProblemKind(&("KAT-E0004", 6));
     /// A value has the wrong type.
-    pub const WRONG_TYPE: Kind = Kind(&("KAT-E0005", 6));
+    pub const WRONG_TYPE: ProblemKind = ProblemKind(&("KAT-E0005", 6));
     /// `apiVersion` or `kind` has an unsupported value.
-    pub const WRONG_KIND: Kind = Kind(&("KAT-E0006", 6));
+    pub const WRONG_KIND: ProblemKind = ProblemKind(&("KAT-E0006", 6));
     /// A value is invalid or out of range.
-    pub const BAD_VALUE: Kind = Kind(&("KAT-E0007", 6));
+    pub const BAD_VALUE: ProblemKind = ProblemKind(&("KAT-E0007", 6));
     /// A required field is missing.
-    pub const MISSING: Kind = Kind(&("KAT-E0008", 6));
+    pub const MISSING: ProblemKind = ProblemKind(&("KAT-E0008", 6));
     /// Two fields conflict.
-    pub const CONFLICT: Kind = Kind(&("KAT-E0009", 6));
+    pub const CONFLICT: ProblemKind = ProblemKind(&("KAT-E0009", 6));
     /// No configuration file was given or found.
-    pub const NOTHING: Kind = Kind(&("KAT-E0011", 6));
+    pub const NOTHING: ProblemKind = ProblemKind(&("KAT-E0011", 6));
     /// A configured path cannot be used.
-    pub const PATH: Kind = Kind(&("KAT-E0012", 4));
+    pub const PATH: ProblemKind = ProblemKind(&("KAT-E0012", 4));
     /// Permission denied for the configuration file or its directory.
-    pub const FORBIDDEN: Kind = Kind(&("KAT-E0013", 4));
+    pub const FORBIDDEN: ProblemKind = ProblemKind(&("KAT-E0013", 4));
     /// The command line is invalid.
-    pub const USAGE: Kind = Kind(&("KAT-E0901", 2));
+    pub const USAGE: ProblemKind = ProblemKind(&("KAT-E0901", 2));
 }
 
 /// A span of characters within one line of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Place {
+pub struct SourceSpan {
     /// The line, from 1.
     pub line: usize,
     /// The column of the first character, from 1.
@@ -63,11 +63,11 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// The kind of error, which determines the error code and the exit code.
-    pub kind: Kind,
+    pub kind: ProblemKind,
     /// The error message.
     pub what: String,
     /// The spans in the file, the primary span first, each with the hint printed after its carets.
-    pub labels: Vec<(Place, String)>,
+    pub labels: Vec<(SourceSpan, String)>,
     /// The flags and environment variables that gave the invalid value.
     pub given_by: Vec<String>,
     /// The reason for the error, if no hint at a caret gives it.
@@ -78,7 +78,7 @@ pub struct Problem {
 
 impl Problem {
     /// Creates a problem without a position in a file.
-    pub fn new(kind: Kind, what: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub fn new(kind: ProblemKind, what: impl Into<String>, fix: impl Into<String>) -> Self {
         let (what, fix) = (what.into(), fix.into().into_boxed_str());
         Self { kind, what, labels: Vec::new(), given_by: Vec::new(), why: None, fix }
     }
@@ -90,7 +90,7 @@ impl Problem {
     }
 
     /// Adds a span in the file, and the hint printed after its carets.
-    pub(super) fn at(mut self, place: Place, hint: &str) -> Self {
+    pub(super) fn at(mut self, place: SourceSpan, hint: &str) -> Self {
         self.labels.push((place, hint.to_owned()));
         self
     }
@@ -98,7 +98,7 @@ impl Problem {
 
 /// The error of an invalid configuration: a non-empty list of problems.
 #[derive(Clone, Debug)]
-pub struct Invalid {
+pub struct InvalidConfig {
     /// The problems, in the order of the file.
     pub problems: Vec<Problem>,
     /// The number of problems that were dropped because of `PROBLEMS_MAX`.
@@ -109,14 +109,14 @@ pub struct Invalid {
     text: String,
 }
 
-impl Invalid {
+impl InvalidConfig {
     /// Sorts the problems: usage errors, then the file from top to bottom, then flags and
     /// variables. Keeps the first `PROBLEMS_MAX`.
     pub(super) fn new(mut problems: Vec<Problem>, file: &str, text: &str) -> Self {
         assert!(!problems.is_empty(), "a refusal has a reason");
         problems.sort_by_key(|problem| {
             let place = problem.labels.first().map(|(place, _)| (place.line, place.column));
-            (problem.kind != Kind::USAGE, place.unwrap_or((usize::MAX, 0)))
+            (problem.kind != ProblemKind::USAGE, place.unwrap_or((usize::MAX, 0)))
         });
         let hidden = problems.len().saturating_sub(PROBLEMS_MAX);
         problems.truncate(PROBLEMS_MAX);
@@ -135,7 +135,7 @@ impl Invalid {
 
     /// Returns whether the only problem is that no configuration file was given or found.
     pub fn is_nothing(&self) -> bool {
-        self.problems.iter().all(|problem| problem.kind == Kind::NOTHING)
+        self.problems.iter().all(|problem| problem.kind == ProblemKind::NOTHING)
     }
 
     /// Returns the error as `-o json` prints it: the first problem, then a list of all problems.
@@ -143,14 +143,14 @@ impl Invalid {
         let one = |problem: &Problem| {
             let (place, hint) = problem.labels.first().cloned().unzip();
             let hint = hint.filter(|hint: &String| !hint.is_empty());
-            let Kind((code, exit)) = problem.kind;
+            let ProblemKind((code, exit)) = problem.kind;
             json!({
                 "code": code,
                 "exit": exit,
                 "what": problem.what,
                 "why": problem.why.as_ref().or(hint.as_ref()).or(problem.given_by.first()),
                 "fix": problem.fix,
-                "line": place.map(|place: Place| place.line),
+                "line": place.map(|place: SourceSpan| place.line),
                 "column": place.map(|place| place.column),
             })
         };
@@ -162,21 +162,21 @@ impl Invalid {
     }
 }
 
-impl From<Problem> for Invalid {
+impl From<Problem> for InvalidConfig {
     fn from(problem: Problem) -> Self {
         Self::new(vec![problem], "", "")
     }
 }
 
-impl std::error::Error for Invalid {}
+impl std::error::Error for InvalidConfig {}
 
-impl fmt::Display for Invalid {
+impl fmt::Display for InvalidConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lines: Vec<&str> = self.text.lines().collect();
         for (at, problem) in self.problems.iter().enumerate() {
             let gap = if at > 0 { "\n\n" } else { "" };
             writeln!(f, "{gap}error: {}", printable(&problem.what))?;
-            if let Some((Place { line, column, .. }, _)) = problem.labels.first() {
+            if let Some((SourceSpan { line, column, .. }, _)) = problem.labels.first() {
                 writeln!(f, "  --> {}:{line}:{column}", printable(&self.file))?;
                 show_labels(f, &problem.labels, &lines)?;
             }
@@ -186,7 +186,7 @@ impl fmt::Display for Invalid {
             if let Some(why) = &problem.why {
                 writeln!(f, "  why:  {}", printable(why))?;
             }
-            let Kind((code, exit)) = problem.kind;
+            let ProblemKind((code, exit)) = problem.kind;
             write!(f, "  fix:  {}\n  code: {code} (exit {exit})", printable(&problem.fix))?;
         }
         match self.hidden {
@@ -199,7 +199,7 @@ impl fmt::Display for Invalid {
 
 fn show_labels(
     f: &mut fmt::Formatter<'_>,
-    labels: &[(Place, String)],
+    labels: &[(SourceSpan, String)],
     lines: &[&str],
 ) -> fmt::Result {
     let shown: BTreeSet<usize> = labels.iter().map(|(place, _)| place.line).collect();
@@ -215,14 +215,15 @@ fn show_labels(
         // Of a long line, the part around its first label is shown.
         let text = lines.get(line - 1).copied().unwrap_or("");
         let column = here().next().map_or(0, |(place, _)| place.column);
-        let is_long = text.chars().count() > EXCERPT_MAX;
-        let skipped = if is_long { column.saturating_sub(EXCERPT_MAX / 2) } else { 0 };
-        let excerpt: String = text.chars().skip(skipped).take(EXCERPT_MAX).collect();
+        let is_long = text.chars().count() > EXCERPT_CHARS_MAX;
+        let skipped = if is_long { column.saturating_sub(EXCERPT_CHARS_MAX / 2) } else { 0 };
+        let excerpt: String = text.chars().skip(skipped).take(EXCERPT_CHARS_MAX).collect();
         writeln!(f, " {line:gutter$} | {}", printable(&excerpt).trim_end())?;
         for (place, hint) in here() {
             let mark = if *place == labels[0].0 { "^" } else { "-" };
             let indent = place.column.saturating_sub(1 + skipped);
-            let carets = mark.repeat(place.width.min(EXCERPT_MAX.saturating_sub(indent).max(1)));
+            let carets =
+                mark.repeat(place.width.min(EXCERPT_CHARS_MAX.saturating_sub(indent).max(1)));
             let row = format!("{:indent$}{carets} {}", "", printable(hint));
             writeln!(f, " {:gutter$} | {}", "", row.trim_end())?;
         }

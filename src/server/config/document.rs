@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::diagnose::{Kind, Place, Problem, did_you_mean};
-use super::fields::{FIELDS, REMOVED, find, spells};
+use super::diagnose::{Problem, ProblemKind, SourceSpan, did_you_mean};
+use super::fields::{FIELDS, REMOVED_FIELDS, find, is_spelling_of};
 use super::inputs::Origin;
 use super::layers::Layers;
-use super::value::{Body, Entry, Meaning, Value};
+use super::value::{Body, Entry, TypedValue, Value};
 
 /// The only accepted value of `apiVersion`.
 pub(super) const API_VERSION: &str = "kat.dws.rip/v1alpha1";
@@ -17,45 +17,52 @@ pub(super) const API_VERSION: &str = "kat.dws.rip/v1alpha1";
 /// The only accepted value of `kind`.
 pub(super) const KIND: &str = "ClusterConfiguration";
 
-const LISTS_FIELDS: &str = "kat-agent config schema   lists every field";
-const PRINTS_EXAMPLE: &str = "kat-agent config example   prints a complete file";
+const FIX_LIST_FIELDS: &str = "kat-agent config schema   lists every field";
+const FIX_PRINT_EXAMPLE: &str = "kat-agent config example   prints a complete file";
 
 impl Layers<'_> {
     /// Reads all fields of the file, and returns the position of the key `metadata`, if present.
-    pub(super) fn document(&mut self, root: &Value) -> Option<Place> {
+    pub(super) fn read_document(&mut self, root: &Value) -> Option<SourceSpan> {
         let known = ["apiVersion", "kind", "metadata", "spec"];
         let entries = self.entries(root, "", &known)?;
         for (name, accepted) in [("apiVersion", API_VERSION), ("kind", KIND)] {
             let Some(Entry { value, .. }) = entries.get(name) else {
                 let fix = format!("add   {name}: {accepted}");
-                self.problems.push(Problem::new(Kind::MISSING, format!("{name} is missing"), fix));
+                self.problems.push(Problem::new(
+                    ProblemKind::MISSING,
+                    format!("{name} is missing"),
+                    fix,
+                ));
                 continue;
             };
             let found = match value.meaning() {
-                Meaning::Text(text) if text == accepted => continue,
-                Meaning::Text(text) => format!("\"{text}\""),
-                _ => value.noun().to_owned(),
+                TypedValue::Text(text) if text == accepted => continue,
+                TypedValue::Text(text) => format!("\"{text}\""),
+                _ => value.type_name().to_owned(),
             };
             let what = format!("{name} must be {accepted}, and is {found}");
             let hint = format!("the accepted value is {accepted}");
-            self.problem(Kind::WRONG_KIND, what, value.place, &hint, PRINTS_EXAMPLE);
+            self.problem(ProblemKind::WRONG_KIND, what, value.place, &hint, FIX_PRINT_EXAMPLE);
         }
         if let Some(entry) = entries.get("spec") {
-            self.group(&entry.value, "spec", "");
+            self.read_group(&entry.value, "spec", "");
         }
         let metadata = entries.get("metadata")?;
-        self.group(&metadata.value, "metadata", "metadata.");
+        self.read_group(&metadata.value, "metadata", "metadata.");
         Some(metadata.place)
     }
 
     /// Reads a mapping whose field paths begin with `prefix`. `place` names the mapping in errors.
-    fn group(&mut self, value: &Value, place: &str, prefix: &str) {
-        let known: Vec<_> = FIELDS.iter().filter_map(|field| below(field.path, prefix)).collect();
+    fn read_group(&mut self, value: &Value, place: &str, prefix: &str) {
+        let known: Vec<_> =
+            FIELDS.iter().filter_map(|field| component_after(field.path, prefix)).collect();
         for (name, entry) in self.entries(value, place, &known).unwrap_or_default() {
             let path = format!("{prefix}{name}");
             match find(&path) {
-                Some(field) => self.lay(field, &entry.value, Origin::File(entry.value.place)),
-                None => self.group(&entry.value, &format!("spec.{path}"), &format!("{path}.")),
+                Some(field) => {
+                    self.apply_value(field, &entry.value, Origin::File(entry.value.place));
+                }
+                None => self.read_group(&entry.value, &format!("spec.{path}"), &format!("{path}.")),
             }
         }
     }
@@ -70,37 +77,38 @@ impl Layers<'_> {
     ) -> Option<BTreeMap<&'a str, &'a Entry>> {
         let map = match (&value.body, value.meaning()) {
             (Body::Map(map), _) => map.as_slice(),
-            (_, Meaning::Nothing) => &[],
+            (_, TypedValue::Nothing) => &[],
             _ => {
                 let place = if place.is_empty() { "the file" } else { place };
-                let what = format!("{place} must be a mapping, and is {}", value.noun());
-                self.problem(Kind::WRONG_TYPE, what, value.place, "", PRINTS_EXAMPLE);
+                let what = format!("{place} must be a mapping, and is {}", value.type_name());
+                self.problem(ProblemKind::WRONG_TYPE, what, value.place, "", FIX_PRINT_EXAMPLE);
                 return None;
             }
         };
         let inside = if place.is_empty() { "at the top level" } else { &format!("in {place}") };
         let mut entries = BTreeMap::<&str, &Entry>::new();
         for entry in map {
-            let proper = known.iter().copied().find(|proper| spells(&entry.key, proper));
+            let proper = known.iter().copied().find(|proper| is_spelling_of(&entry.key, proper));
             let name = proper.unwrap_or(&entry.key);
             // Truncated for messages, because a key can be as long as the file.
             let key: String = name.chars().take(64).collect();
-            if REMOVED.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
+            if REMOVED_FIELDS.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
                 self.note(Some(entry.place), &format!("note: {name} has no effect any more"));
             } else if let Some(first) = entries.insert(name, entry) {
                 let (one, other) = (first.place.line, entry.place.line);
                 let what =
                     format!("field \"{key}\" {inside} is given on line {one} and line {other}");
                 let fix = "remove one of the two lines";
-                self.problem(Kind::DUPLICATE_FIELD, what, entry.place, "given again", fix);
+                self.problem(ProblemKind::DUPLICATE_FIELD, what, entry.place, "given again", fix);
                 let labels = self.problems.last_mut().map(|problem| &mut problem.labels);
                 labels
                     .expect("it was just added")
                     .push((first.place, "first given here".to_owned()));
             } else if !known.contains(&name) {
-                let hint = did_you_mean(name, known.iter().copied()).unwrap_or_else(|| home(name));
+                let hint = did_you_mean(name, known.iter().copied())
+                    .unwrap_or_else(|| misplaced_field_hint(name));
                 let what = format!("unknown field \"{key}\" {inside}");
-                self.problem(Kind::UNKNOWN_FIELD, what, entry.place, &hint, LISTS_FIELDS);
+                self.problem(ProblemKind::UNKNOWN_FIELD, what, entry.place, &hint, FIX_LIST_FIELDS);
             } else if name != entry.key {
                 let note = format!("note: {} is read as {name}", entry.key);
                 self.note(Some(entry.place), &note);
@@ -110,23 +118,30 @@ impl Layers<'_> {
         Some(entries)
     }
 
-    fn problem(&mut self, kind: Kind, what: String, place: Place, hint: &str, fix: &str) {
+    fn problem(
+        &mut self,
+        kind: ProblemKind,
+        what: String,
+        place: SourceSpan,
+        hint: &str,
+        fix: &str,
+    ) {
         self.problems.push(Problem::new(kind, what, fix).at(place, hint));
     }
 }
 
 /// Returns the component of a dotted path that follows `prefix`.
-fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+fn component_after<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let is_inside = prefix == "metadata." || !path.starts_with("metadata.");
     path.strip_prefix(prefix).filter(|_| is_inside)?.split('.').next()
 }
 
 /// Returns a hint that names the mapping in which a misplaced field belongs.
-fn home(key: &str) -> String {
+fn misplaced_field_hint(key: &str) -> String {
     let mut homes = FIELDS.iter().filter_map(|field| match field.path.rsplit_once('.') {
-        Some(("metadata", name)) => spells(key, name).then(|| "metadata".to_owned()),
-        Some((group, name)) => spells(key, name).then(|| format!("spec.{group}")),
-        None => spells(key, field.path).then(|| "spec".to_owned()),
+        Some(("metadata", name)) => is_spelling_of(key, name).then(|| "metadata".to_owned()),
+        Some((group, name)) => is_spelling_of(key, name).then(|| format!("spec.{group}")),
+        None => is_spelling_of(key, field.path).then(|| "spec".to_owned()),
     });
     homes.next().map_or("no such field".to_owned(), |home| format!("it belongs in {home}"))
 }

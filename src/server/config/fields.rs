@@ -6,12 +6,12 @@
 use serde_json::{Value as Json, json};
 
 use self::Scope::{Cluster, Node};
-use super::diagnose::{Kind, Problem};
+use super::diagnose::{Problem, ProblemKind};
 use super::shape::Shape::{
     self, Advertise, Archive, Cidr, Domain, FileOr, Label, Level, MaybeUrl, Memory, Names, Path,
     Quotas, Server, Urls, Whole, Words, ZeroOr,
 };
-use super::value::{Meaning, Value};
+use super::value::{TypedValue, Value};
 
 /// The scope of a configuration field: the whole cluster or one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) enum Scope {
 }
 
 /// The value of `Field::change`, and the schema's text, for a field that nothing reads yet.
-pub(super) const LATER: &str = "reserved: nothing reads it yet";
+pub(super) const RESERVED: &str = "reserved: nothing reads it yet";
 const FIXED: &str = "fixed after init";
 const RESTART: &str = "applied at the next start";
 pub(super) const LIVE: &str = "applied live";
@@ -35,7 +35,7 @@ pub(super) struct Field {
     /// The environment variable that sets the field.
     pub(super) variable: &'static str,
     pub(super) scope: Scope,
-    /// The time at which a new value takes effect: `LATER`, `FIXED`, `RESTART` or `LIVE`.
+    /// The time at which a new value takes effect: `RESERVED`, `FIXED`, `RESTART` or `LIVE`.
     pub(super) change: &'static str,
     pub(super) shape: Shape,
     /// The default, as it would be typed after `--set`.
@@ -62,16 +62,16 @@ const COUNT: Shape = Whole(0, 100_000);
 pub(super) static FIELDS: &[Field] = &[
     row("metadata.name", "KAT_METADATA_NAME", (Cluster, FIXED), Label, "",
         "shown in output, part of backup names, typed to confirm dangerous commands"),
-    row("clusterCIDR", "KAT_CLUSTER_CIDR", (Cluster, LATER), Cidr, "10.100.0.0/16",
+    row("clusterCIDR", "KAT_CLUSTER_CIDR", (Cluster, RESERVED), Cidr, "10.100.0.0/16",
         "container addresses"),
-    row("serviceCIDR", "KAT_SERVICE_CIDR", (Cluster, LATER), Cidr, "10.200.0.0/16",
+    row("serviceCIDR", "KAT_SERVICE_CIDR", (Cluster, RESERVED), Cidr, "10.200.0.0/16",
         "service addresses"),
-    row("nodeSubnetBits", "KAT_NODE_SUBNET_BITS", (Cluster, LATER), Whole(1, 15), "7",
+    row("nodeSubnetBits", "KAT_NODE_SUBNET_BITS", (Cluster, RESERVED), Whole(1, 15), "7",
         "bits added to the clusterCIDR prefix, not a prefix length: /16 and 7 bits make a /23 \
          per node"),
-    row("clusterDomain", "KAT_CLUSTER_DOMAIN", (Cluster, LATER), Domain, "kat.cluster.local",
+    row("clusterDomain", "KAT_CLUSTER_DOMAIN", (Cluster, RESERVED), Domain, "kat.cluster.local",
         "names in certificates and DNS"),
-    row("agentPort", "KAT_AGENT_PORT", (Cluster, LATER), PORT, "9116",
+    row("agentPort", "KAT_AGENT_PORT", (Cluster, RESERVED), PORT, "9116",
         "agent to agent"),
     row("apiPort", "KAT_API_PORT", (Cluster, RESTART), PORT, "9115",
         "KAT API: join, certificates"),
@@ -85,7 +85,7 @@ pub(super) static FIELDS: &[Field] = &[
     row("advertiseAddress", "KAT_ADVERTISE_ADDRESS", (Node, RESTART), Advertise, "auto",
         "address that this node advertises"),
     row("dataDir", "KAT_DATA_DIR", (Node, RESTART), Path, "", "the store"),
-    row("volumeBasePath", "KAT_VOLUME_BASE_PATH", (Cluster, LATER), Path, "", "volumes"),
+    row("volumeBasePath", "KAT_VOLUME_BASE_PATH", (Cluster, RESERVED), Path, "", "volumes"),
     row("backupPath", "KAT_BACKUP_PATH", (Cluster, RESTART), Path, "", "backups"),
     row("backupIntervalMinutes", "KAT_BACKUP_INTERVAL_MINUTES", (Cluster, RESTART),
         Whole(0, 10080), "30", "schedule, 0 is off"),
@@ -103,9 +103,9 @@ pub(super) static FIELDS: &[Field] = &[
         "", "credentials for the bucket; empty is the variables AWS_*"),
     row("archive.retentionDays", "KAT_ARCHIVE_RETENTION_DAYS", (Cluster, RESTART), Whole(1, 3650),
         "7", "days that can be restored"),
-    row("agentTickSeconds", "KAT_AGENT_TICK_SECONDS", (Cluster, LATER), Whole(1, 300), "15",
+    row("agentTickSeconds", "KAT_AGENT_TICK_SECONDS", (Cluster, RESERVED), Whole(1, 300), "15",
         "heartbeat"),
-    row("nodeLossTimeoutSeconds", "KAT_NODE_LOSS_TIMEOUT_SECONDS", (Cluster, LATER),
+    row("nodeLossTimeoutSeconds", "KAT_NODE_LOSS_TIMEOUT_SECONDS", (Cluster, RESERVED),
         Whole(2, 86400), "60", "time until an unresponsive node counts as lost"),
     row("leaderLeaseTTLSeconds", "KAT_LEADER_LEASE_TTL_SECONDS", (Cluster, RESTART),
         Whole(5, 300), "15", "KAT Leader lease"),
@@ -147,39 +147,39 @@ pub(super) static FIELDS: &[Field] = &[
 ];
 
 /// Fields that kat 0.2.0 does not know. They are stored only if they differ from their default.
-pub(super) const SPARSE: &[&str] = &[
+pub(super) const FIELDS_STORED_IF_SET: &[&str] = &[
     "maxTxnOps",
     "maxRequestBytes",
     "prefixQuotas",
     "repair",
-    ARCHIVE[0],
-    ARCHIVE[1],
-    ARCHIVE[2],
-    ARCHIVE[3],
+    ARCHIVE_FIELDS[0],
+    ARCHIVE_FIELDS[1],
+    ARCHIVE_FIELDS[2],
+    ARCHIVE_FIELDS[3],
 ];
 
 /// The paths of the archive's fields, in the order of `kat_archive::VARIABLES`.
-pub(super) const ARCHIVE: [&str; 4] =
+pub(super) const ARCHIVE_FIELDS: [&str; 4] =
     ["archive.url", "archive.keyFile", "archive.credentials", "archive.retentionDays"];
 
 /// Fields of earlier versions: a file may still have them, without effect.
-pub(super) const REMOVED: &[&str] =
+pub(super) const REMOVED_FIELDS: &[&str] =
     &["backupCopies", "backupS3", "telemetry.otlpEndpoint", "telemetry.sampleRatio"];
 
 /// Returns whether a field, or the group that contains it, existed only in earlier versions.
 pub(super) fn is_removed(path: &str) -> bool {
     let group = path.split('.').next().unwrap_or(path);
-    REMOVED.iter().any(|removed| *removed == path || *removed == group)
+    REMOVED_FIELDS.iter().any(|removed| *removed == path || *removed == group)
 }
 
 /// Returns the field with the given dotted path, in any accepted spelling.
 pub(super) fn find(path: &str) -> Option<&'static Field> {
-    FIELDS.iter().find(|field| spells(path, field.path))
+    FIELDS.iter().find(|field| is_spelling_of(path, field.path))
 }
 
 /// Returns whether `name` is an accepted spelling of the canonical name `proper`. Protobuf writes
 /// `clusterCIDR` as `cluster_cidr`, and in JSON as `clusterCidr`.
-pub(super) fn spells(name: &str, proper: &str) -> bool {
+pub(super) fn is_spelling_of(name: &str, proper: &str) -> bool {
     name.starts_with(char::is_lowercase) && name.replace('_', "").eq_ignore_ascii_case(proper)
 }
 
@@ -189,53 +189,54 @@ impl Field {
     pub(super) fn default(&self) -> Json {
         match (self.shape, self.default) {
             (Label | Path | Server, "") => Json::Null,
-            (shape, text) => self.read(&shape.typed(text)).expect("a default is legal"),
+            (shape, text) => self.read(&shape.value_from_text(text)).expect("a default is legal"),
         }
     }
 
     /// Checks a value and returns it as it is stored and printed.
     pub(super) fn read(&self, value: &Value) -> Result<Json, Problem> {
         let refused = |kind, value: &Value, ending: &str, hint: &str| {
-            let what = format!("{} must be {}{ending}", self.path, self.shape.noun());
+            let what = format!("{} must be {}{ending}", self.path, self.shape.accepted_values());
             let fix = "kat-agent config schema   shows what every field accepts";
             Problem::new(kind, what, fix).at(value.place, hint)
         };
         let wrong_type = |value: &Value, subject: &str, hint: &str| {
-            let ending = format!(", and {subject} {}", value.noun());
-            Err(refused(Kind::WRONG_TYPE, value, &ending, hint))
+            let ending = format!(", and {subject} {}", value.type_name());
+            Err(refused(ProblemKind::WRONG_TYPE, value, &ending, hint))
         };
         let text = |value: &Value, subject: &str| match value.meaning() {
-            Meaning::Text(text) => {
-                self.shape.text(text).map_err(|hint| refused(Kind::BAD_VALUE, value, "", &hint))
-            }
-            Meaning::Bool | Meaning::Whole(_) | Meaning::Number => {
+            TypedValue::Text(text) => self
+                .shape
+                .validate_text(text)
+                .map_err(|hint| refused(ProblemKind::BAD_VALUE, value, "", &hint)),
+            TypedValue::Bool | TypedValue::Whole(_) | TypedValue::Number => {
                 wrong_type(value, subject, "put it in quotes")
             }
             _ => wrong_type(value, subject, ""),
         };
         match (self.shape, value.meaning()) {
-            (Whole(least, most), Meaning::Whole(number)) => match i64::try_from(number) {
+            (Whole(least, most), TypedValue::Whole(number)) => match i64::try_from(number) {
                 Ok(number) if (least..=most).contains(&number) => Ok(json!(number)),
-                _ => Err(refused(Kind::BAD_VALUE, value, "", self.why)),
+                _ => Err(refused(ProblemKind::BAD_VALUE, value, "", self.why)),
             },
-            (ZeroOr(least), Meaning::Whole(number)) => match i64::try_from(number) {
+            (ZeroOr(least), TypedValue::Whole(number)) => match i64::try_from(number) {
                 Ok(number) if number == 0 || number >= least => Ok(json!(number)),
-                _ => Err(refused(Kind::BAD_VALUE, value, "", self.why)),
+                _ => Err(refused(ProblemKind::BAD_VALUE, value, "", self.why)),
             },
-            (Memory, Meaning::Whole(bytes)) => {
-                let read = self.shape.text(&bytes.to_string());
-                read.map_err(|hint| refused(Kind::BAD_VALUE, value, "", &hint))
+            (Memory, TypedValue::Whole(bytes)) => {
+                let read = self.shape.validate_text(&bytes.to_string());
+                read.map_err(|hint| refused(ProblemKind::BAD_VALUE, value, "", &hint))
             }
             // The list is stored as one string, which nodes of 0.3.0 read too.
-            (Quotas, Meaning::List(list)) => {
+            (Quotas, TypedValue::List(list)) => {
                 list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
                 let items: Vec<_> = list.iter().map(Value::plain_text).collect();
                 text(&Value { place: value.place, ..Value::scalar(&items.join(","), true) }, "is")
             }
-            (Urls | Names, Meaning::List(list)) => {
+            (Urls | Names, TypedValue::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()
             }
-            (Whole(..) | ZeroOr(_), _) if value.noun() == "a quoted number" => {
+            (Whole(..) | ZeroOr(_), _) if value.type_name() == "a quoted number" => {
                 wrong_type(value, "is", "remove the quotes")
             }
             (Whole(..) | ZeroOr(_) | Urls | Names, _) => wrong_type(value, "is", ""),

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use super::diagnose::{Invalid, Kind, Place, Problem};
+use super::diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 
@@ -31,7 +31,7 @@ impl ConfigSource {
 
 /// The name and content of a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Text {
+pub(super) struct ConfigText {
     /// The file's name, as shown in error reports.
     pub(super) name: String,
     /// The file's path, or `-` for standard input.
@@ -39,33 +39,33 @@ pub(super) struct Text {
     pub(super) content: String,
 }
 
-impl Text {
+impl ConfigText {
     /// Reads `source`, or else the file in `KAT_CONFIG`, or else the first default path that
     /// exists. Returns `None` if there is no file.
     pub(super) fn find(
         source: Option<&ConfigSource>,
         environment: &BTreeMap<String, String>,
-    ) -> Result<Option<Self>, Invalid> {
+    ) -> Result<Option<Self>, InvalidConfig> {
         let variable = environment.get("KAT_CONFIG").filter(|path| !path.is_empty());
         let variable = variable.map(|path| ConfigSource::of_flag(Path::new(path)));
         match source.or(variable.as_ref()) {
             Some(ConfigSource::Stdin) => Self::stdin().map(Some),
             Some(ConfigSource::File(path)) => Self::open(path).map(Some),
             None => {
-                let found = usual_places(environment).into_iter().find(|path| path.exists());
+                let found = default_paths(environment).into_iter().find(|path| path.exists());
                 found.map(|path| Self::open(&path)).transpose()
             }
         }
     }
 
     /// Reads standard input once and caches it, because a configuration may be loaded twice.
-    fn stdin() -> Result<Self, Invalid> {
-        static SAID: OnceLock<Result<Text, Invalid>> = OnceLock::new();
+    fn stdin() -> Result<Self, InvalidConfig> {
+        static SAID: OnceLock<Result<ConfigText, InvalidConfig>> = OnceLock::new();
         let read = || Self::read("<stdin>", Path::new("-"), io::stdin().lock());
         SAID.get_or_init(read).clone()
     }
 
-    fn open(path: &Path) -> Result<Self, Invalid> {
+    fn open(path: &Path) -> Result<Self, InvalidConfig> {
         let name = path.strip_prefix("./").unwrap_or(path).display().to_string();
         match File::open(path) {
             Ok(file) => Self::read(&name, path, file),
@@ -73,37 +73,37 @@ impl Text {
         }
     }
 
-    fn read(name: &str, path: &Path, from: impl Read) -> Result<Self, Invalid> {
+    fn read(name: &str, path: &Path, from: impl Read) -> Result<Self, InvalidConfig> {
         let bytes = small_file::read_from(from, CONFIG_BYTES_MAX).map_err(|error| {
             if error.kind() != io::ErrorKind::FileTooLarge {
                 return unreadable(name, &error);
             }
             let what = format!("{name} is larger than {}", size(CONFIG_BYTES_MAX));
             let fix = "kat-agent config example   prints a complete file";
-            Problem::new(Kind::UNREADABLE, what, fix)
+            Problem::new(ProblemKind::UNREADABLE, what, fix)
         })?;
         Ok(Self { name: name.to_owned(), path: path.to_owned(), content: text(name, &bytes)? })
     }
 }
 
 /// Decodes the bytes of a file. An error shows the first byte that is not UTF-8.
-pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, Invalid> {
+pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, InvalidConfig> {
     small_file::decode(bytes).map_err(|error| {
         let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         let what = "the file is not UTF-8 text";
-        let problem = Problem::new(Kind::SYNTAX, what, "save the file as UTF-8");
+        let problem = Problem::new(ProblemKind::SYNTAX, what, "save the file as UTF-8");
         if valid.is_empty() || valid.contains('\0') {
             return problem.because(error.to_string()).into();
         }
         let line = valid.matches('\n').count() + 1;
         let column = valid.rsplit('\n').next().unwrap_or("").chars().count() + 1;
-        let problem = problem.at(Place { line, column, width: 1 }, "this byte is not UTF-8");
-        Invalid::new(vec![problem], name, &String::from_utf8_lossy(bytes))
+        let problem = problem.at(SourceSpan { line, column, width: 1 }, "this byte is not UTF-8");
+        InvalidConfig::new(vec![problem], name, &String::from_utf8_lossy(bytes))
     })
 }
 
 /// Returns the default paths of the configuration file, in search order.
-fn usual_places(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
+fn default_paths(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
     let set = |name: &str| environment.get(name).filter(|value| !value.is_empty());
     let system = set("CONFIGURATION_DIRECTORY").map_or("/etc/kat", String::as_str);
     let system = system.split(':').next().unwrap_or("/etc/kat");
@@ -119,9 +119,12 @@ fn usual_places(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
 fn unreadable(name: &str, error: &io::Error) -> Problem {
     let (kind, fix) = match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            (Kind::FORBIDDEN, format!("make {name} readable for this user"))
+            (ProblemKind::FORBIDDEN, format!("make {name} readable for this user"))
         }
-        _ => (Kind::UNREADABLE, "kat-agent config example   prints a complete file".to_owned()),
+        _ => (
+            ProblemKind::UNREADABLE,
+            "kat-agent config example   prints a complete file".to_owned(),
+        ),
     };
     Problem::new(kind, format!("cannot read {name}"), fix).because(error.to_string())
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value as Json};
 
-use super::diagnose::{Invalid, Kind, Place, Problem};
+use super::diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan};
 use super::file::ConfigSource;
 
 /// The reason for loading a configuration, which decides what the configuration must contain.
@@ -36,14 +36,15 @@ pub struct Override {
 
 impl Override {
     /// Reads the argument of `--set`.
-    pub fn set(argument: &str) -> Result<Self, Invalid> {
+    pub fn set(argument: &str) -> Result<Self, InvalidConfig> {
         match argument.split_once('=') {
             Some((field, value)) if !field.is_empty() => {
                 Ok(Self::of_flag("--set", field.strip_prefix("spec.").unwrap_or(field), value))
             }
             _ => {
                 let what = format!("--set needs field=value, and has \"{argument}\"");
-                Err(Problem::new(Kind::USAGE, what, "for example   --set agentPort=9116").into())
+                Err(Problem::new(ProblemKind::USAGE, what, "for example   --set agentPort=9116")
+                    .into())
             }
         }
     }
@@ -62,7 +63,7 @@ pub(super) enum Origin {
     /// The cluster's stored configuration, which all agents share.
     Store,
     /// The configuration file, at the given position.
-    File(Place),
+    File(SourceSpan),
     /// An environment variable: its name and value.
     Environment(&'static str, String),
     /// A command-line flag.
@@ -93,7 +94,7 @@ impl fmt::Display for Origin {
         match self {
             Origin::Remembered => f.write_str("kept from init or join"),
             Origin::Store => f.write_str("store"),
-            Origin::File(Place { line, column, .. }) => write!(f, "file:{line}:{column}"),
+            Origin::File(SourceSpan { line, column, .. }) => write!(f, "file:{line}:{column}"),
             Origin::Environment(variable, _) => write!(f, "env {variable}"),
             Origin::Flag(given) => write!(f, "flag {}", given.flag),
         }
@@ -102,7 +103,7 @@ impl fmt::Display for Origin {
 
 /// The cluster's name and configuration, read from the store or from the node's last copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredConfig {
     /// The cluster's name, from the key `/kat/config/cluster_name`.
     pub name: String,
     /// The cluster's fields as JSON, from the key `/kat/config/cluster_config`.
@@ -110,7 +111,7 @@ pub struct Stored {
 }
 
 /// The environment variables that determine the path of the configuration file.
-const FIND_THE_FILE: [&str; 4] =
+const CONFIG_PATH_VARIABLES: [&str; 4] =
     ["KAT_CONFIG", "CONFIGURATION_DIRECTORY", "XDG_CONFIG_HOME", "HOME"];
 
 /// All inputs from which a configuration is loaded.
@@ -130,7 +131,7 @@ pub struct Inputs {
     /// The flag `--port-offset`, which is added to every port of the node.
     pub port_offset: u16,
     /// The cluster's stored fields, or `None` if there is no cluster yet.
-    pub stored: Option<Stored>,
+    pub stored: Option<StoredConfig>,
     /// The per-node fields given to `init` or `join`, kept in `kat-state.json`. See
     /// [`remembered`](super::Config::remembered).
     pub remembered: Map<String, Json>,
@@ -146,7 +147,7 @@ impl Inputs {
     /// environment overrides and saved state.
     pub fn of_file(&self, file: Option<ConfigSource>) -> Inputs {
         let mut environment = self.environment.clone();
-        environment.retain(|name, _| FIND_THE_FILE.contains(&name.as_str()));
+        environment.retain(|name, _| CONFIG_PATH_VARIABLES.contains(&name.as_str()));
         Inputs {
             purpose: Purpose::Look,
             config: file.or_else(|| self.config.clone()),

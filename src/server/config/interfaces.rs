@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use rustix::net::netdevice::name_to_index;
 
 /// Addresses that are reserved for documentation, so only a default route leads to them.
-const ELSEWHERE: [IpAddr; 2] = [
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -28,7 +28,7 @@ const PERMANENT: u32 = 0x80;
 
 /// An IPv6 address that is assigned to a network interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Assigned {
+struct InterfaceAddress {
     ip: Ipv6Addr,
     interface: u32,
     flags: u32,
@@ -36,7 +36,7 @@ struct Assigned {
     is_global: bool,
 }
 
-impl Assigned {
+impl InterfaceAddress {
     /// Returns whether the address is global, is no duplicate, and is not a privacy address, which
     /// the kernel replaces daily.
     fn is_stable(&self) -> bool {
@@ -45,7 +45,7 @@ impl Assigned {
 }
 
 /// Returns whether an IP address is assigned to this machine.
-pub(super) fn is_here(ip: IpAddr) -> bool {
+pub(super) fn is_local_address(ip: IpAddr) -> bool {
     // With `ip_nonlocal_bind`, as on machines with keepalived, any address can be bound.
     let binds_any = |family: &str| {
         let setting = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
@@ -58,7 +58,7 @@ pub(super) fn is_here(ip: IpAddr) -> bool {
         }
         // An address cannot be bound while the kernel checks it for duplicates.
         IpAddr::V6(ip) => {
-            let is_usable = |it: &Assigned| it.ip == ip && it.flags & DUPLICATE == 0;
+            let is_usable = |it: &InterfaceAddress| it.ip == ip && it.flags & DUPLICATE == 0;
             socket.is_ok() && !binds_any("ipv6")
                 || !ip.is_unicast_link_local() && ipv6().iter().any(is_usable)
         }
@@ -66,8 +66,8 @@ pub(super) fn is_here(ip: IpAddr) -> bool {
 }
 
 /// Returns the source addresses of the default routes, IPv4 first.
-pub(super) fn of_default_routes() -> impl Iterator<Item = IpAddr> {
-    ELSEWHERE.into_iter().filter_map(|ip| source_toward(SocketAddr::new(ip, PORT)))
+pub(super) fn default_route_sources() -> impl Iterator<Item = IpAddr> {
+    DEFAULT_ROUTE_PROBES.into_iter().filter_map(|ip| source_toward(SocketAddr::new(ip, PORT)))
 }
 
 /// Returns the stable source address from which this machine reaches `there`. Returns `None` if
@@ -92,24 +92,25 @@ pub(super) fn stable(ip: IpAddr) -> IpAddr {
     }
 }
 
-fn stable_among(ip: Ipv6Addr, all: &[Assigned]) -> Ipv6Addr {
+fn stable_among(ip: Ipv6Addr, all: &[InterfaceAddress]) -> Ipv6Addr {
     let Some(temporary) = all.iter().find(|it| it.ip == ip && it.flags & TEMPORARY != 0) else {
         return ip;
     };
     let siblings = all.iter().filter(|it| it.interface == temporary.interface && it.is_stable());
-    let common_prefix = |it: &Assigned| (it.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
+    let common_prefix =
+        |it: &InterfaceAddress| (it.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
     siblings.min_by_key(|it| (Reverse(common_prefix(it)), rank(it))).map_or(ip, |it| it.ip)
 }
 
 /// Returns the sort key of a stable address. The addresses that will last longest sort first.
-fn rank(address: &Assigned) -> (bool, bool, Ipv6Addr) {
+fn rank(address: &InterfaceAddress) -> (bool, bool, Ipv6Addr) {
     (address.flags & DEPRECATED != 0, address.flags & PERMANENT == 0, address.ip)
 }
 
 /// Returns the usable addresses with the indexes of their interfaces, in the order of the
 /// interfaces and IPv4 first. The interfaces of containers come after those of the machine.
 pub(super) fn all() -> Vec<(u32, IpAddr)> {
-    let mut stable: Vec<_> = ipv6().into_iter().filter(Assigned::is_stable).collect();
+    let mut stable: Vec<_> = ipv6().into_iter().filter(InterfaceAddress::is_stable).collect();
     stable.sort_by_key(rank);
     let mut all = ipv4().unwrap_or_default();
     all.extend(stable.iter().map(|it| (it.interface, IpAddr::V6(it.ip))));
@@ -145,16 +146,20 @@ fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
     rows.filter(|(_, network)| !network.is_link_local())
 }
 
-fn ipv6() -> Vec<Assigned> {
-    fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default().lines().filter_map(assigned).collect()
+fn ipv6() -> Vec<InterfaceAddress> {
+    fs::read_to_string(IPV6_ADDRESSES)
+        .unwrap_or_default()
+        .lines()
+        .filter_map(parse_if_inet6_line)
+        .collect()
 }
 
 /// Parses a line of `/proc/net/if_inet6`: address, interface, prefix length, scope, flags, name.
-fn assigned(line: &str) -> Option<Assigned> {
+fn parse_if_inet6_line(line: &str) -> Option<InterfaceAddress> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
     let [ip, interface, _, scope, flags, name] = words[..] else { return None };
     let number = |text: &str| u32::from_str_radix(text, 16).ok();
-    Some(Assigned {
+    Some(InterfaceAddress {
         ip: Ipv6Addr::from_bits(u128::from_str_radix(ip, 16).ok()?),
         interface: number(interface)?,
         flags: number(flags)?,
@@ -186,7 +191,7 @@ mod tests {
                      20010db8000100001111222233334444 04 40 00 01 eth2\n\
                      fe800000000000000000000000000001 04 40 20 80 eth2\n\
                      nonsense\n";
-        let all: Vec<_> = table.lines().filter_map(assigned).collect();
+        let all: Vec<_> = table.lines().filter_map(parse_if_inet6_line).collect();
         let stable = |ip: &str| stable_among(ip.parse().unwrap(), &all).to_string();
         assert_eq!(stable("2001:db8::1111:2222:3333:4444"), "2001:db8::5");
         for kept in ["fd00::5", "2001:db8:1:0:1111:2222:3333:4444"] {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::diagnose::{Kind, Place, Problem};
+use super::diagnose::{Problem, ProblemKind, SourceSpan};
 use super::fields::{Field, Scope};
 use super::inputs::{Inputs, Origin, Override, Purpose};
 use super::spec::{Values, defaults};
@@ -47,7 +47,7 @@ impl<'a> Layers<'a> {
     }
 
     /// Validates a value, and overrides the field's previous value unless the field is stored.
-    pub(super) fn lay(&mut self, field: &'static Field, value: &Value, origin: Origin) {
+    pub(super) fn apply_value(&mut self, field: &'static Field, value: &Value, origin: Origin) {
         match field.read(value) {
             Err(mut problem) => {
                 if !matches!(origin, Origin::File(_)) {
@@ -62,7 +62,7 @@ impl<'a> Layers<'a> {
             Ok(json) if self.is_stored(field) => drop(self.written.insert(field.path, json)),
             Ok(json) => {
                 if self.values[field.path] != json {
-                    self.note_brief(field, &origin);
+                    self.note_flag_override(field, &origin);
                 }
                 self.values.insert(field.path, json);
                 self.origins.insert(field.path, origin);
@@ -72,7 +72,7 @@ impl<'a> Layers<'a> {
 
     /// Adds a note if a flag overrides a per-node field of the file: the next start may lack the
     /// flag, and then the file's value applies again.
-    fn note_brief(&mut self, field: &Field, origin: &Origin) {
+    fn note_flag_override(&mut self, field: &Field, origin: &Origin) {
         let is_start = self.inputs.purpose != Purpose::Look && field.scope == Scope::Node;
         if let (Some(Origin::File(place)), Origin::Flag(Override { flag, .. })) =
             (self.origins.get(field.path), origin)
@@ -85,10 +85,10 @@ impl<'a> Layers<'a> {
     }
 
     /// Adds a note, prefixed with its position in the file if it has one.
-    pub(super) fn note(&mut self, place: Option<Place>, note: &str) {
+    pub(super) fn note(&mut self, place: Option<SourceSpan>, note: &str) {
         let file = self.file;
         self.notes.push(match place {
-            Some(Place { line, column, .. }) => format!("{file}:{line}:{column}: {note}"),
+            Some(SourceSpan { line, column, .. }) => format!("{file}:{line}:{column}: {note}"),
             None => note.to_owned(),
         });
     }
@@ -98,7 +98,7 @@ impl<'a> Layers<'a> {
         if fields.iter().any(|field| self.broken.contains(field)) {
             return;
         }
-        let mut problem = Problem::new(Kind::CONFLICT, what, fix);
+        let mut problem = Problem::new(ProblemKind::CONFLICT, what, fix);
         for origin in fields.iter().filter_map(|field| self.origins.get(field)) {
             origin.blame(&mut problem);
         }

@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
-use super::diagnose::Place;
-use super::value::{Body, Entry, Meaning, Value};
+use super::diagnose::SourceSpan;
+use super::value::{Body, Entry, TypedValue, Value};
 use super::yaml::{DEPTH_MAX, likely_cause, with_spaces_after_colons};
 
 /// The maximum total size, in bytes, to which the aliases of a file may expand.
 const ALIASED_BYTES_MAX: usize = 4 << 20;
 
 /// The bytes that each value counts against `ALIASED_BYTES_MAX`, in addition to its text.
-const VALUE_BYTES: usize = 64;
+const VALUE_OVERHEAD_BYTES: usize = 64;
 
 /// The maximum number of indentation errors that are repaired in a file. Each costs a parser pass.
-const REPAIRS_MAX: usize = 64;
+const INDENT_REPAIRS_MAX: usize = 64;
 
 /// The first YAML document of a file.
 pub(crate) struct Document {
@@ -28,7 +28,7 @@ pub(crate) struct Document {
 }
 
 /// A YAML list or mapping whose end the parser has not reached yet.
-struct Open {
+struct OpenCollection {
     anchor: usize,
     is_map: bool,
     /// The items; keys and values alternate in a mapping.
@@ -37,7 +37,7 @@ struct Open {
 
 #[derive(Default)]
 struct Builder {
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     anchors: BTreeMap<usize, Value>,
     aliased_bytes: usize,
     root: Option<Value>,
@@ -60,14 +60,14 @@ pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
                 let cause = likely_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
                 at_line(format!("the file is not valid YAML: {info}{cause}"))
             };
-            builder.take(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
+            builder.on_event(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
             continue;
         };
         match event {
             Ok(Event::DocumentStart(_) | Event::DocumentEnd | Event::StreamEnd) => {}
             Ok(Event::Scalar(text, ..)) if ["", "~"].contains(&&*text) => {}
             // etcd would start a member with default settings, and without TLS.
-            _ if root.meaning() == Meaning::Nothing => {
+            _ if root.meaning() == TypedValue::Nothing => {
                 return Err(at_line("settings follow an empty YAML document".to_owned()));
             }
             _ => {
@@ -86,7 +86,7 @@ pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
 /// Indents the continuation lines of quoted scalars and flow collections. Their indentation has no
 /// meaning: etcd's parser needs none, but YAML 1.2 does.
 fn with_continuations_indented(mut text: String) -> String {
-    for _ in 0..REPAIRS_MAX {
+    for _ in 0..INDENT_REPAIRS_MAX {
         let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else { break };
         let mut lines: Vec<_> = text.split('\n').map(str::to_owned).collect();
         let (at, column) = (error.marker().line().saturating_sub(1), error.marker().col());
@@ -98,7 +98,7 @@ fn with_continuations_indented(mut text: String) -> String {
             }
             _ => break,
         };
-        for line in lines.iter_mut().skip(skipped).take(count.min(REPAIRS_MAX)) {
+        for line in lines.iter_mut().skip(skipped).take(count.min(INDENT_REPAIRS_MAX)) {
             line.insert_str(0, &" ".repeat(4 * DEPTH_MAX));
         }
         text = lines.join("\n");
@@ -122,7 +122,7 @@ fn line_breaks_in_quotes(text: impl Iterator<Item = char>) -> usize {
 }
 
 impl Builder {
-    fn take(&mut self, event: Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: Event<'_>) -> Result<(), String> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 (scalar(&text, style, tag.as_deref())?, anchor)
@@ -131,7 +131,9 @@ impl Builder {
             Event::SequenceStart(anchor, _) => return self.begin(anchor, false),
             Event::MappingStart(anchor, _) => return self.begin(anchor, true),
             Event::SequenceEnd | Event::MappingEnd => {
-                let Some(Open { anchor, is_map, items }) = self.open.pop() else { return Ok(()) };
+                let Some(OpenCollection { anchor, is_map, items }) = self.open.pop() else {
+                    return Ok(());
+                };
                 let body = if is_map { Body::Map(self.entries(items)?) } else { Body::List(items) };
                 (body.into(), anchor)
             }
@@ -151,7 +153,7 @@ impl Builder {
         if self.open.len() == DEPTH_MAX {
             return Err("the file nests too deeply".to_owned());
         }
-        self.open.push(Open { anchor, is_map, items: Vec::new() });
+        self.open.push(OpenCollection { anchor, is_map, items: Vec::new() });
         Ok(())
     }
 
@@ -192,7 +194,7 @@ impl Builder {
                 entries.extend(map.into_iter().map(|entry| (entry.key, entry.value)));
             }
         }
-        let entry = |(key, value)| Entry { key, place: Place::default(), value };
+        let entry = |(key, value)| Entry { key, place: SourceSpan::default(), value };
         Ok(entries.into_iter().map(entry).collect())
     }
 }
@@ -214,10 +216,11 @@ fn measure(value: &Value) -> (usize, usize) {
         (bytes + key.len() + more, depth.max(below + 1))
     };
     match &value.body {
-        Body::Scalar { text, .. } => (VALUE_BYTES + text.len(), 0),
-        Body::List(list) => list.iter().map(|item| ("", item)).fold((VALUE_BYTES, 1), add),
-        Body::Map(map) => {
-            map.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold((VALUE_BYTES, 1), add)
-        }
+        Body::Scalar { text, .. } => (VALUE_OVERHEAD_BYTES + text.len(), 0),
+        Body::List(list) => list.iter().map(|item| ("", item)).fold((VALUE_OVERHEAD_BYTES, 1), add),
+        Body::Map(map) => map
+            .iter()
+            .map(|entry| (entry.key.as_str(), &entry.value))
+            .fold((VALUE_OVERHEAD_BYTES, 1), add),
     }
 }

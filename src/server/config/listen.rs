@@ -13,7 +13,7 @@ use kat_proto::endpoint::{Endpoint, Socket};
 const HTTP_PORT: u16 = 80;
 
 /// The value of `tls.clientTLS` that enables TLS on loopback too.
-pub(super) const ALWAYS: &str = "always";
+pub(super) const CLIENT_TLS_ALWAYS: &str = "always";
 
 impl Spec {
     /// Returns the URLs in `etcdClientURLs`, with `etcdClientPort` as the default port.
@@ -39,12 +39,12 @@ impl Config {
         let mut urls = self.spec.client_urls();
         if urls.is_empty() {
             let port = self.spec.etcd_client_port;
-            urls = loopback(port, self.spec.client_tls == ALWAYS, has_ipv6());
+            urls = loopback(port, self.spec.client_tls == CLIENT_TLS_ALWAYS, has_ipv6());
             if !self.address.ip.is_loopback() {
                 urls.push(secure(self.address.ip.to_string(), port));
             }
         }
-        self.shifted(urls)
+        self.with_port_offset(urls)
     }
 
     /// Returns the client URLs that this node publishes in the member list.
@@ -52,7 +52,7 @@ impl Config {
         let urls = self.client_urls();
         let is_reachable = |url: &&Endpoint| !url.is_local();
         let reachable: Vec<_> = urls.iter().filter(is_reachable).cloned().collect();
-        self.named(if reachable.is_empty() { urls } else { reachable })
+        self.with_advertised_host(if reachable.is_empty() { urls } else { reachable })
     }
 
     /// Returns the URLs on which this node listens for other members.
@@ -63,18 +63,18 @@ impl Config {
             let url = secure(host, self.spec.etcd_peer_port);
             urls = vec![Endpoint { is_secure: !self.address.ip.is_loopback(), ..url }];
         }
-        self.shifted(urls)
+        self.with_port_offset(urls)
     }
 
     /// Returns the peer URLs at which other members reach this node.
     pub fn advertised_peer_urls(&self) -> Vec<Endpoint> {
-        self.named(self.peer_urls())
+        self.with_advertised_host(self.peer_urls())
     }
 
     /// Returns the advertised URL of the KAT API, through which new nodes join.
     pub fn api_url(&self) -> Endpoint {
         let url = secure(self.address.host.clone(), self.spec.api_port);
-        self.shifted(vec![url]).remove(0)
+        self.with_port_offset(vec![url]).remove(0)
     }
 
     /// Guesses the KAT API URL of another node from its peer URL, assuming that both ports have the
@@ -92,12 +92,12 @@ impl Config {
 
     /// Returns the listen address of the metrics, or `None` if they are not served.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
-        let urls = self.shifted(self.spec.metrics_url().into_iter().collect());
+        let urls = self.with_port_offset(self.spec.metrics_url().into_iter().collect());
         urls.first().and_then(Endpoint::socket_addr)
     }
 
     /// Replaces this node's listen IP address in the URLs by its advertised host.
-    fn named(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
+    fn with_advertised_host(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
         for url in &mut urls {
             if let Socket::Tcp(host, _) = &mut url.socket
                 && *host == self.address.ip.to_string()
@@ -109,7 +109,7 @@ impl Config {
     }
 
     /// Adds `--port-offset` to the port of each URL.
-    fn shifted(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
+    fn with_port_offset(&self, mut urls: Vec<Endpoint>) -> Vec<Endpoint> {
         for url in &mut urls {
             if let Socket::Tcp(_, port) = &mut url.socket {
                 let shifted = port.checked_add(self.port_offset);

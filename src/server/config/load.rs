@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use serde_json::{Map, Value as Json, json};
 
 use super::address::Address;
-use super::diagnose::{Invalid, Kind, Place, Problem, did_you_mean};
-use super::fields::{ARCHIVE, FIELDS, Field, Scope, find, is_removed};
-use super::file::Text;
+use super::diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan, did_you_mean};
+use super::fields::{ARCHIVE_FIELDS, FIELDS, Field, Scope, find, is_removed};
+use super::file::ConfigText;
 use super::inputs::{Inputs, Origin, Purpose};
 use super::layers::Layers;
-use super::member::{MemberSettings, PREFIX_QUOTAS, REPAIR};
+use super::member::{MemberSettings, PREFIX_QUOTAS_VARIABLE, REPAIR_VARIABLE};
 use super::spec::{Spec, read};
 use super::value::Value;
 use super::{name, yaml};
@@ -58,8 +58,8 @@ pub struct Config {
 /// Loads and validates the configuration from all inputs.
 ///
 /// The only side effects are reading the file and resolving `advertiseAddress`. Nothing is created.
-pub fn load(inputs: &Inputs) -> Result<Config, Invalid> {
-    let text = Text::find(inputs.config.as_ref(), &inputs.environment)?;
+pub fn load(inputs: &Inputs) -> Result<Config, InvalidConfig> {
+    let text = ConfigText::find(inputs.config.as_ref(), &inputs.environment)?;
     let mut config = parse(inputs, text.as_ref())?;
     let field = config.spec.advertise_address.as_str();
     let (address, found) = Address::find(field, inputs.last_address);
@@ -73,29 +73,29 @@ pub fn load(inputs: &Inputs) -> Result<Config, Invalid> {
             return Ok(config);
         }
         let fix = "give an IP address, or auto for the source address of the default route";
-        let mut problem = Problem::new(Kind::BAD_VALUE, what, fix).because(why);
+        let mut problem = Problem::new(ProblemKind::BAD_VALUE, what, fix).because(why);
         config.origins["advertiseAddress"].blame(&mut problem);
         let (name, text) = text.map(|text| (text.name, text.content)).unwrap_or_default();
-        return Err(Invalid::new(vec![problem], &name, &text));
+        return Err(InvalidConfig::new(vec![problem], &name, &text));
     }
     Ok(config)
 }
 
 /// Merges the text of the configuration file with the other inputs, without side effects.
-pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Invalid> {
+pub(super) fn parse(inputs: &Inputs, text: Option<&ConfigText>) -> Result<Config, InvalidConfig> {
     let (file, content) = text.map_or(("", ""), |text| (&text.name, &text.content));
     let mut layers = Layers::new(inputs, file);
     let root = text.map(|text| yaml::parse(&text.content)).transpose();
-    let root = root.map_err(|problem| Invalid::new(vec![problem], file, content))?;
-    layers.remembered();
-    let metadata = root.and_then(|root| layers.document(&root));
+    let root = root.map_err(|problem| InvalidConfig::new(vec![problem], file, content))?;
+    layers.apply_remembered();
+    let metadata = root.and_then(|root| layers.read_document(&root));
     layers.environment();
     layers.flags();
     let differences = layers.store().unwrap_or_else(|problem| {
         layers.problems.push(problem);
         Vec::new()
     });
-    ARCHIVE.into_iter().chain(["repair"]).for_each(|path| layers.own_variable(path));
+    ARCHIVE_FIELDS.into_iter().chain(["repair"]).for_each(|path| layers.apply_node_override(path));
     layers.need_name(metadata, text.is_some());
     let node_name = name::choose(inputs).unwrap_or_else(|problem| {
         layers.problems.push(problem);
@@ -104,7 +104,7 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Inva
     let spec = Spec::new(layers.values.clone());
     layers.check(&spec);
     if !layers.problems.is_empty() {
-        return Err(Invalid::new(layers.problems, file, content));
+        return Err(InvalidConfig::new(layers.problems, file, content));
     }
     Ok(Config {
         name: layers.values["metadata.name"].as_str().unwrap_or_default().to_owned(),
@@ -121,7 +121,7 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Inva
 
 impl Layers<'_> {
     /// Applies the per-node fields kept from `init` or `join`. Drops a value that is invalid now.
-    fn remembered(&mut self) {
+    fn apply_remembered(&mut self) {
         for (path, json) in &self.inputs.remembered {
             let field = find(path).filter(|field| field.scope == Scope::Node);
             match field.map(|field| (field, field.read(&Value::of_json(json)))) {
@@ -141,12 +141,12 @@ impl Layers<'_> {
         for field in FIELDS {
             // The store also wins over `KAT_PREFIX_QUOTAS`, but drop-in members obey that variable,
             // so it is read in order to report a difference.
-            let is_read = !self.is_stored(field) || field.variable == PREFIX_QUOTAS;
+            let is_read = !self.is_stored(field) || field.variable == PREFIX_QUOTAS_VARIABLE;
             if let Some((value, origin)) = self.variable(field).filter(|_| is_read) {
-                self.lay(field, &value, origin);
+                self.apply_value(field, &value, origin);
             }
         }
-        let misspelt = MemberSettings::misspelt(&self.inputs.environment);
+        let misspelt = MemberSettings::misspelling_warnings(&self.inputs.environment);
         self.notes.extend(misspelt.iter().map(|text| format!("warning: {text}")));
     }
 
@@ -155,12 +155,12 @@ impl Layers<'_> {
     fn variable(&self, field: &Field) -> Option<(Value, Origin)> {
         let given = self.inputs.environment.get(field.variable)?;
         let text = match field.variable {
-            REPAIR => unquoted(given).to_ascii_lowercase(),
+            REPAIR_VARIABLE => unquoted(given).to_ascii_lowercase(),
             name if MemberSettings::VARIABLES.contains(&name) => unquoted(given).to_owned(),
             _ => given.clone(),
         };
         let origin = Origin::Environment(field.variable, given.clone());
-        (!text.is_empty()).then(|| (field.shape.typed(&text), origin))
+        (!text.is_empty()).then(|| (field.shape.value_from_text(&text), origin))
     }
 
     fn flags(&mut self) {
@@ -169,13 +169,14 @@ impl Layers<'_> {
             let origin = Origin::Flag(given.clone());
             match find(&given.field) {
                 Some(field) if field.scope == Scope::Node || !is_refused => {
-                    self.lay(field, &field.shape.typed(&given.value), origin);
+                    self.apply_value(field, &field.shape.value_from_text(&given.value), origin);
                 }
                 None if is_removed(&given.field) => {
                     self.notes.push(format!("note: {} has no effect any more", given.field));
                 }
                 found => {
-                    let mut problem = found.map_or_else(|| unknown(&given.field), shared);
+                    let mut problem = found
+                        .map_or_else(|| unknown_field_problem(&given.field), cluster_field_problem);
                     origin.blame(&mut problem);
                     self.problems.push(problem);
                 }
@@ -203,7 +204,7 @@ impl Layers<'_> {
 
     /// Lets an environment variable override a stored field on this node: a damaged node cannot
     /// change the store, and the archive's file paths may differ between machines.
-    fn own_variable(&mut self, path: &str) {
+    fn apply_node_override(&mut self, path: &str) {
         let field = find(path).expect("it is in the table");
         let Some((value, origin)) = self.variable(field).filter(|_| self.is_stored(field)) else {
             return;
@@ -213,11 +214,11 @@ impl Layers<'_> {
                 self.values.insert(field.path, json);
                 self.origins.insert(field.path, origin);
             }
-            Err(_) => self.lay(field, &value, origin),
+            Err(_) => self.apply_value(field, &value, origin),
         }
     }
 
-    fn need_name(&mut self, metadata: Option<Place>, has_file: bool) {
+    fn need_name(&mut self, metadata: Option<SourceSpan>, has_file: bool) {
         let field = "metadata.name";
         let is_needed = match self.inputs.purpose {
             Purpose::Init => true,
@@ -229,7 +230,7 @@ impl Layers<'_> {
         }
         let what = "metadata.name, the name of the cluster, is missing";
         self.problems.push(if has_file {
-            let problem = Problem::new(Kind::MISSING, what, "add   metadata: {name: home}");
+            let problem = Problem::new(ProblemKind::MISSING, what, "add   metadata: {name: home}");
             match metadata {
                 Some(place) => problem.at(place, "it belongs here"),
                 None => problem,
@@ -237,20 +238,21 @@ impl Layers<'_> {
         } else {
             let fix = "kat-agent config example > cluster.kat   writes a file to start from";
             let why = "no --config was given and no cluster.kat was found";
-            Problem::new(Kind::NOTHING, what, fix).because(why)
+            Problem::new(ProblemKind::NOTHING, what, fix).because(why)
         });
     }
 }
 
-fn shared(field: &Field) -> Problem {
+fn cluster_field_problem(field: &Field) -> Problem {
     let what = format!("{} cannot be set here: the whole cluster shares it", field.path);
     let fix = "leave it out: kat-agent config print --show-origin   shows its value";
-    Problem::new(Kind::USAGE, what, fix)
+    Problem::new(ProblemKind::USAGE, what, fix)
 }
 
-fn unknown(path: &str) -> Problem {
+fn unknown_field_problem(path: &str) -> Problem {
     let fix = "kat-agent config schema   lists every field";
-    let problem = Problem::new(Kind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
+    let problem =
+        Problem::new(ProblemKind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
     let group = format!("{path}.");
     let inside = FIELDS.iter().find(|field| field.path.starts_with(&group));
     let hint = inside.map(|field| format!("it has fields of its own, such as {}", field.path));

@@ -11,12 +11,12 @@ use kat_core::store::{PrefixQuotas, parse_size, unquoted};
 use kat_proto::units::size;
 pub use kat_upkeep::repair::Repair;
 
-pub(super) const REPAIR: &str = "KAT_REPAIR";
-pub(super) const PREFIX_QUOTAS: &str = "KAT_PREFIX_QUOTAS";
-const MEMORY_LIMIT: &str = "KAT_MEMORY_LIMIT";
-pub(crate) const STATEFULSET: &str = "KAT_STATEFULSET";
-pub(crate) const RESTORE: &str = "KAT_RESTORE";
-pub(crate) const ROOT_PASSWORD_FILE: &str = "KAT_ROOT_PASSWORD_FILE";
+pub(super) const REPAIR_VARIABLE: &str = "KAT_REPAIR";
+pub(super) const PREFIX_QUOTAS_VARIABLE: &str = "KAT_PREFIX_QUOTAS";
+const MEMORY_LIMIT_VARIABLE: &str = "KAT_MEMORY_LIMIT";
+pub(crate) const STATEFULSET_VARIABLE: &str = "KAT_STATEFULSET";
+pub(crate) const RESTORE_VARIABLE: &str = "KAT_RESTORE";
+pub(crate) const ROOT_PASSWORD_FILE_VARIABLE: &str = "KAT_ROOT_PASSWORD_FILE";
 
 /// The lowest accepted memory limit. The program and the minimum budgets need most of it.
 const MEMORY_BYTES_MIN: u64 = 64_000_000;
@@ -51,16 +51,16 @@ impl MemberSettings {
     /// The `KAT_*` environment variables of a drop-in member. The last three are read by the module
     /// `dropin`, not by `from_variables`.
     pub const VARIABLES: [&str; 10] = [
-        REPAIR,
-        PREFIX_QUOTAS,
-        MEMORY_LIMIT,
+        REPAIR_VARIABLE,
+        PREFIX_QUOTAS_VARIABLE,
+        MEMORY_LIMIT_VARIABLE,
         ARCHIVE[0],
         ARCHIVE[1],
         ARCHIVE[2],
         ARCHIVE[3],
-        STATEFULSET,
-        RESTORE,
-        ROOT_PASSWORD_FILE,
+        STATEFULSET_VARIABLE,
+        RESTORE_VARIABLE,
+        ROOT_PASSWORD_FILE_VARIABLE,
     ];
 
     /// Reads the settings from environment variables. An empty variable gives the default.
@@ -72,15 +72,15 @@ impl MemberSettings {
         Ok(MemberSettings {
             archive: ArchiveSettings::of_member(archive)
                 .map_err(|why| format!("invalid KAT_ARCHIVE* variables: {why}"))?,
-            repair: variable(variables, REPAIR)?,
-            prefix_quotas: variable(variables, PREFIX_QUOTAS)?,
-            memory_limit: variable(variables, MEMORY_LIMIT)?,
+            repair: variable(variables, REPAIR_VARIABLE)?,
+            prefix_quotas: variable(variables, PREFIX_QUOTAS_VARIABLE)?,
+            memory_limit: variable(variables, MEMORY_LIMIT_VARIABLE)?,
         })
     }
 
     /// Returns a warning for each variable whose name is close to one in `VARIABLES`. Other names
     /// get no warning: Kubernetes sets `KAT_PORT` and more for a service named kat.
-    pub(crate) fn misspelt(variables: &BTreeMap<String, String>) -> Vec<String> {
+    pub(crate) fn misspelling_warnings(variables: &BTreeMap<String, String>) -> Vec<String> {
         let warning = |name: &String| {
             let upper = name.to_ascii_uppercase();
             let is_near = |known: &&str| strsim::levenshtein(known, &upper) <= known.len() / 4;
@@ -155,16 +155,19 @@ mod tests {
         }
         // Kubernetes sets this for a service named kat.
         assert_eq!(read("KAT_PORT", "tcp://10.0.0.1:2379").unwrap().repair, Repair::Store);
-        assert_eq!(read(REPAIR, "Replace\n").unwrap().repair, Repair::Replace);
+        assert_eq!(read(REPAIR_VARIABLE, "Replace\n").unwrap().repair, Repair::Replace);
     }
 
     #[test]
     fn only_a_name_that_is_nearly_right_gets_a_warning() {
-        let warn = |name: &str| MemberSettings::misspelt(&[(name.into(), String::new())].into());
+        let warn = |name: &str| {
+            MemberSettings::misspelling_warnings(&[(name.into(), String::new())].into())
+        };
         for name in ["KAT_PREFIX_QUOTA", "KAT_MEM_LIMIT", "kat_repair", "KAT_REPAIRS"] {
             assert!(warn(name).concat().contains("did you mean KAT_"), "{name}");
         }
-        for name in [REPAIR, "KAT_PORT", "KAT_SERVICE_HOST", "KAT_STORE_QUOTA_MIB", "MEMORY_LIMIT"]
+        for name in
+            [REPAIR_VARIABLE, "KAT_PORT", "KAT_SERVICE_HOST", "KAT_STORE_QUOTA_MIB", "MEMORY_LIMIT"]
         {
             assert_eq!(warn(name), [""; 0]);
         }
@@ -182,17 +185,17 @@ mod tests {
             ("\"\"", MemoryLimit::Auto),
             ("0", MemoryLimit::Auto),
         ] {
-            assert_eq!(read(MEMORY_LIMIT, text).unwrap().memory_limit, limit, "{text}");
+            assert_eq!(read(MEMORY_LIMIT_VARIABLE, text).unwrap().memory_limit, limit, "{text}");
         }
     }
 
     #[test]
     fn an_invalid_value_is_named_with_its_variable() {
         for (name, text, why) in [
-            (REPAIR, "yes", "off, store or replace"),
-            (MEMORY_LIMIT, "256", "256B are too few"),
-            (MEMORY_LIMIT, "-1GiB", "a size such as"),
-            (PREFIX_QUOTAS, "/a/", "PREFIX=SIZE"),
+            (REPAIR_VARIABLE, "yes", "off, store or replace"),
+            (MEMORY_LIMIT_VARIABLE, "256", "256B are too few"),
+            (MEMORY_LIMIT_VARIABLE, "-1GiB", "a size such as"),
+            (PREFIX_QUOTAS_VARIABLE, "/a/", "PREFIX=SIZE"),
         ] {
             let error = read(name, text).unwrap_err();
             assert!(error.starts_with(&format!("invalid value {text:?} for {name}: ")), "{error}");

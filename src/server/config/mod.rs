@@ -40,19 +40,27 @@ mod yaml;
 mod tests;
 
 pub use address::Address;
-pub use apply::{Change, Changes, Effect, Refused, Wanted, differences};
+pub use apply::{Change, ChangeTiming, Changes, DesiredFields, RefusedChange, differences};
 pub use check::are_nested;
 pub(super) use diagnose::is_invisible;
-pub use diagnose::{Invalid, Kind, Place, Problem};
+pub use diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan};
 pub use file::ConfigSource;
-pub use inputs::{Inputs, Override, Purpose, Stored};
+pub use inputs::{Inputs, Override, Purpose, StoredConfig};
 pub(super) use lenient::{Document, parse_lenient};
 pub use load::{Config, Difference, load};
 pub use member::{MemberSettings, MemoryLimit, Repair};
-pub(crate) use member::{RESTORE, ROOT_PASSWORD_FILE, STATEFULSET};
+pub(crate) use member::{RESTORE_VARIABLE, ROOT_PASSWORD_FILE_VARIABLE, STATEFULSET_VARIABLE};
 #[cfg(any(test, feature = "testing"))]
 pub use print::field_rows;
 pub use print::{EXAMPLE, schema};
 pub use spec::{LogFormat, Spec, StoreProfile};
-pub use tracker::Tracker;
-pub(super) use value::{Entry, Meaning, Value};
+pub use tracker::AddressTracker;
+pub(super) use value::{Entry, TypedValue, Value};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    AddressTracker as Tracker, ChangeTiming as Effect, DesiredFields as Wanted,
+    InvalidConfig as Invalid, ProblemKind as Kind, RefusedChange as Refused, SourceSpan as Place,
+    StoredConfig as Stored,
+};

@@ -2,12 +2,12 @@
 //!
 //! This module does not check whether another node has the same name.
 
-use super::diagnose::{Kind, Problem};
+use super::diagnose::{Problem, ProblemKind};
 use super::inputs::Inputs;
 use super::shape::is_label;
 
 /// The node name that is used if the host name is unusable.
-const FALLBACK: &str = "kat-node";
+const FALLBACK_NODE_NAME: &str = "kat-node";
 
 /// Returns the node's name: `--node-name`, else `KAT_NODE_NAME`, else the saved name, else a name
 /// derived from the host name.
@@ -25,11 +25,11 @@ pub(super) fn choose(inputs: &Inputs) -> Result<String, Problem> {
     if is_label(name) {
         return Ok(name.clone());
     }
-    let near = Some(of_host(name)).filter(|near| near != FALLBACK);
+    let near = Some(of_host(name)).filter(|near| near != FALLBACK_NODE_NAME);
     let fix = format!("for example   --node-name {}", near.as_deref().unwrap_or("node-a"));
     let why = "it must be a DNS label: 1-63 of a-z, 0-9 and -, without - at either end";
     let problem =
-        Problem::new(Kind::BAD_VALUE, format!("\"{name}\" is not a valid node name"), fix);
+        Problem::new(ProblemKind::BAD_VALUE, format!("\"{name}\" is not a valid node name"), fix);
     Err(Problem { given_by: vec![shown], ..problem.because(why) })
 }
 
@@ -39,7 +39,7 @@ fn of_host(host: &str) -> String {
     let fits = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let label: String = first.chars().map(fits).take(63).collect();
     match label.trim_matches('-') {
-        "" | "localhost" => FALLBACK.to_owned(),
+        "" | "localhost" => FALLBACK_NODE_NAME.to_owned(),
         label => label.to_owned(),
     }
 }

@@ -11,7 +11,7 @@ use super::document::{API_VERSION, KIND};
 use super::fields::{FIELDS, Scope};
 use super::load::Config;
 use super::spec::nested;
-use super::value::{Meaning, Value};
+use super::value::{TypedValue, Value};
 use kat_proto::endpoint::Endpoint;
 
 /// A complete example of a configuration file, with which any user can start a node.
@@ -75,7 +75,7 @@ impl Config {
                 text += &format!("{indent}{group}:\n");
             }
             let mark = if derived.contains_key(field.path) { "# " } else { "" };
-            let line = format!("{indent}  {mark}{name}: {}", flow(value));
+            let line = format!("{indent}  {mark}{name}: {}", to_flow_yaml(value));
             text += &match show_origin {
                 true => format!("{line:ORIGIN_COLUMN$} # {}\n", self.origin(field.path)),
                 false => line + "\n",
@@ -85,9 +85,11 @@ impl Config {
     }
 }
 
-fn flow(value: &Json) -> String {
+fn to_flow_yaml(value: &Json) -> String {
     match value {
-        Json::Array(list) => format!("[{}]", list.iter().map(flow).collect::<Vec<_>>().join(", ")),
+        Json::Array(list) => {
+            format!("[{}]", list.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", "))
+        }
         Json::String(text) if is_plain(text) => text.clone(),
         _ => value.to_string(),
     }
@@ -97,7 +99,7 @@ fn flow(value: &Json) -> String {
 fn is_plain(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c))
-        && matches!(Value::scalar(text, false).meaning(), Meaning::Text(_))
+        && matches!(Value::scalar(text, false).meaning(), TypedValue::Text(_))
 }
 
 /// Returns the JSON Schema of the configuration file, for editors.
@@ -155,7 +157,7 @@ pub fn field_rows() -> Vec<[String; 7]> {
         let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
         let (path, variable) = (format!("`{}`", field.path), format!("`{}`", field.variable));
         let [why, scope, change] = [field.why, scope, field.change].map(str::to_owned);
-        [path, field.shape.noun(), default, why, scope, change, variable]
+        [path, field.shape.accepted_values(), default, why, scope, change, variable]
     };
     FIELDS.iter().map(row).collect()
 }

@@ -55,7 +55,7 @@ pub(super) enum Shape {
 
 impl Shape {
     /// Describes the accepted values for error messages, such as "an absolute path".
-    pub(super) fn noun(self) -> String {
+    pub(super) fn accepted_values(self) -> String {
         let noun = match self {
             Shape::Label => "a DNS label: 1-63 of a-z, 0-9 and -",
             Shape::Domain => "a DNS name in lower case, of up to 200 characters",
@@ -104,7 +104,7 @@ impl Shape {
 
     /// Converts the text of a flag, variable or default to a value of the type that the shape
     /// expects.
-    pub(super) fn typed(self, text: &str) -> Value {
+    pub(super) fn value_from_text(self, text: &str) -> Value {
         match self {
             Shape::Whole(..) | Shape::ZeroOr(_) => Value::scalar(text, false),
             Shape::Urls | Shape::Names => {
@@ -113,13 +113,13 @@ impl Shape {
                 let items = items.filter(|item| !item.is_empty());
                 Value::from(Body::List(items.map(|item| Value::scalar(item, true)).collect()))
             }
-            Shape::Quotas if text.ends_with(']') => Shape::Names.typed(text),
+            Shape::Quotas if text.ends_with(']') => Shape::Names.value_from_text(text),
             _ => Value::scalar(text, true),
         }
     }
 
     /// Validates a string value, or one item of a list. The error is a hint for the operator.
-    pub(super) fn text(self, text: &str) -> Result<Json, String> {
+    pub(super) fn validate_text(self, text: &str) -> Result<Json, String> {
         let ip = text.parse::<IpAddr>().ok();
         let is_known = ip.is_some() || is_name(text);
         let hint = match self {

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
-use super::diagnose::{Invalid, Kind, Problem};
-use super::fields::{ARCHIVE, FIELDS, Field, SPARSE, Scope};
+use super::diagnose::{InvalidConfig, Problem, ProblemKind};
+use super::fields::{ARCHIVE_FIELDS, FIELDS, FIELDS_STORED_IF_SET, Field, Scope};
 use super::member::MemberSettings;
 use super::value::Value;
 use kat_core::store::PrefixQuotas;
@@ -163,11 +163,11 @@ impl Spec {
 
     /// Returns the cluster's fields as compact JSON with sorted keys.
     ///
-    /// Defaults are filled in, except for paths and the fields in `SPARSE`. The cluster's name and
-    /// the per-node fields are left out.
+    /// Defaults are filled in, except for paths and the fields in `FIELDS_STORED_IF_SET`. The
+    /// cluster's name and the per-node fields are left out.
     pub fn cluster_json(&self) -> String {
         let is_left_out = |field: &Field| {
-            SPARSE.contains(&field.path) && self.values[field.path] == field.default()
+            FIELDS_STORED_IF_SET.contains(&field.path) && self.values[field.path] == field.default()
         };
         nested(&self.values, |field| is_shared(field) && !is_left_out(field)).to_string()
     }
@@ -192,11 +192,11 @@ impl Spec {
                 .as_str()
                 .map_or_else(|| self.values[field].to_string(), str::to_owned)
         };
-        kat_archive::Settings::of_member(ARCHIVE.map(text).each_ref().map(String::as_str))
+        kat_archive::Settings::of_member(ARCHIVE_FIELDS.map(text).each_ref().map(String::as_str))
     }
 
     /// Parses the output of `cluster_json`. The per-node fields get their defaults.
-    pub fn from_cluster_json(json: &str) -> Result<Self, Invalid> {
+    pub fn from_cluster_json(json: &str) -> Result<Self, InvalidConfig> {
         let mut values = defaults();
         read(json, &mut values)?;
         Ok(Self::new(values))
@@ -230,7 +230,7 @@ pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>,
     let broken = |why: String| {
         let what = "the cluster's stored configuration cannot be read";
         let fix = "kat-agent config schema   shows what every field accepts";
-        Problem::new(Kind::BAD_VALUE, what, fix).because(why)
+        Problem::new(ProblemKind::BAD_VALUE, what, fix).because(why)
     };
     let root: Json = serde_json::from_str(json).map_err(|error| broken(error.to_string()))?;
     if !root.is_object() {

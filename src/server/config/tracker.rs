@@ -1,4 +1,4 @@
-//! [`Tracker`]: decides when a running node moves to another address of its machine.
+//! [`AddressTracker`]: decides when a running node moves to another address of its machine.
 //!
 //! A node moves in three cases:
 //!
@@ -14,16 +14,16 @@ use std::net::IpAddr;
 
 use super::Config;
 use super::address::{AUTO, Address};
-use super::interfaces::{self, is_here};
+use super::interfaces::{self, is_local_address};
 use kat_proto::endpoint::Endpoint;
 
 /// The number of consecutive checks that must miss the node's address before the node moves. A DHCP
 /// client may remove the address and add it again.
-const MISSES_MIN: u32 = 2;
+const MISSED_CHECKS_MIN: u32 = 2;
 
 /// Tracks the IP address of a running node, and decides when the node moves to another address.
 #[derive(Clone, Debug)]
-pub struct Tracker {
+pub struct AddressTracker {
     is_auto: bool,
     /// The value of `advertiseAddress`, if it is an IP address.
     fixed: Option<IpAddr>,
@@ -34,18 +34,18 @@ pub struct Tracker {
     misses: u32,
 }
 
-impl Tracker {
+impl AddressTracker {
     /// Creates a tracker from the address of this start, and `last`, the address of the previous
     /// start. Call it before the store is opened, because the network can change meanwhile.
-    pub fn new(config: &Config, last: Option<IpAddr>) -> Tracker {
+    pub fn new(config: &Config, last: Option<IpAddr>) -> AddressTracker {
         let (field, now) = (&config.spec.advertise_address, config.address.ip);
         let (is_auto, fixed) = (field == AUTO, field.parse().ok());
         // The network may come up after the node, which has then started on another address.
-        let lost = fixed.or(last.filter(|_| is_auto)).filter(|ip| !is_here(*ip));
-        let mut tracker = Tracker { is_auto, fixed, lost, seen: None, misses: 0 };
+        let lost = fixed.or(last.filter(|_| is_auto)).filter(|ip| !is_local_address(*ip));
+        let mut tracker = AddressTracker { is_auto, fixed, lost, seen: None, misses: 0 };
         // If the address is gone at the first check, its interface cannot be found any more.
-        if is_here(now) {
-            tracker.see(now);
+        if is_local_address(now) {
+            tracker.record_present(now);
         }
         tracker
     }
@@ -63,14 +63,14 @@ impl Tracker {
             return None;
         }
         let toward_others = || others.iter().find_map(Address::toward);
-        let ip = if let Some(back) = self.lost.filter(|ip| *ip != now.ip && is_here(*ip)) {
+        let ip = if let Some(back) = self.lost.filter(|ip| *ip != now.ip && is_local_address(*ip)) {
             back
-        } else if is_here(now.ip) {
-            self.see(now.ip);
+        } else if is_local_address(now.ip) {
+            self.record_present(now.ip);
             (self.is_auto && is_unreached).then(toward_others).flatten()?
         } else {
             self.misses = self.misses.saturating_add(1);
-            if self.misses < MISSES_MIN || self.fixed == Some(now.ip) {
+            if self.misses < MISSED_CHECKS_MIN || self.fixed == Some(now.ip) {
                 return None;
             }
             self.lost.get_or_insert(now.ip);
@@ -80,7 +80,7 @@ impl Tracker {
         (ip != now.ip).then_some(Address { host, ip })
     }
 
-    fn see(&mut self, ip: IpAddr) {
+    fn record_present(&mut self, ip: IpAddr) {
         self.misses = 0;
         self.lost = self.lost.filter(|lost| *lost != ip);
         if self.seen.is_none_or(|(seen, _)| seen != ip) {
@@ -98,7 +98,7 @@ impl Tracker {
         let same = all.iter().find(|(other, _)| Some(*other) == interface).map(|(_, ip)| *ip);
         // A node that started without a network takes the first address, as at startup.
         let first = all.first().filter(|_| self.seen.is_none()).map(|(_, ip)| *ip);
-        let default = || interfaces::of_default_routes().find(is_alike);
+        let default = || interfaces::default_route_sources().find(is_alike);
         same.or_else(toward_others).or_else(default).or(first)
     }
 }

@@ -5,12 +5,12 @@
 
 use serde_json::Value as Json;
 
-use super::diagnose::Place;
+use super::diagnose::SourceSpan;
 
 /// A YAML value and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Value {
-    pub(super) place: Place,
+    pub(super) place: SourceSpan,
     pub(super) body: Body,
 }
 
@@ -29,13 +29,13 @@ pub(super) enum Body {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) key: String,
-    pub(super) place: Place,
+    pub(super) place: SourceSpan,
     pub(crate) value: Value,
 }
 
 /// A YAML value with the type that the YAML 1.2 core schema gives it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Meaning<'a> {
+pub(crate) enum TypedValue<'a> {
     Nothing,
     Bool,
     /// An integer. One that does not fit becomes `i128::MAX`.
@@ -62,7 +62,7 @@ impl Value {
             Json::Object(map) => {
                 let entry = |(key, json): (&String, &Json)| Entry {
                     key: key.clone(),
-                    place: Place::default(),
+                    place: SourceSpan::default(),
                     value: Self::of_json(json),
                 };
                 Body::Map(map.iter().map(entry).collect())
@@ -71,12 +71,12 @@ impl Value {
     }
 
     /// Returns the value with its type resolved by the core schema.
-    pub(crate) fn meaning(&self) -> Meaning<'_> {
+    pub(crate) fn meaning(&self) -> TypedValue<'_> {
         match &self.body {
-            Body::Scalar { text, quoted: true } => Meaning::Text(text),
+            Body::Scalar { text, quoted: true } => TypedValue::Text(text),
             Body::Scalar { text, quoted: false } => plain(text),
-            Body::List(list) => Meaning::List(list),
-            Body::Map(map) => Meaning::Map(map),
+            Body::List(list) => TypedValue::List(list),
+            Body::Map(map) => TypedValue::Map(map),
         }
     }
 
@@ -95,39 +95,39 @@ impl Value {
 
     /// Names the value's type for error messages. A quoted number is distinguished from other
     /// strings.
-    pub(super) fn noun(&self) -> &'static str {
+    pub(super) fn type_name(&self) -> &'static str {
         match self.meaning() {
-            Meaning::Nothing => "empty",
-            Meaning::Bool => "a boolean",
-            Meaning::Whole(_) => "an integer",
-            Meaning::Number => "a number",
-            Meaning::Text(text) => match plain(text) {
-                Meaning::Whole(_) | Meaning::Number => "a quoted number",
+            TypedValue::Nothing => "empty",
+            TypedValue::Bool => "a boolean",
+            TypedValue::Whole(_) => "an integer",
+            TypedValue::Number => "a number",
+            TypedValue::Text(text) => match plain(text) {
+                TypedValue::Whole(_) | TypedValue::Number => "a quoted number",
                 _ => "a string",
             },
-            Meaning::List(_) => "a list",
-            Meaning::Map(_) => "a mapping",
+            TypedValue::List(_) => "a list",
+            TypedValue::Map(_) => "a mapping",
         }
     }
 }
 
 impl From<Body> for Value {
     fn from(body: Body) -> Self {
-        Self { place: Place::default(), body }
+        Self { place: SourceSpan::default(), body }
     }
 }
 
-fn plain(text: &str) -> Meaning<'_> {
+fn plain(text: &str) -> TypedValue<'_> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let is_float = text.bytes().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(&byte));
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => Meaning::Nothing,
-        "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => Meaning::Bool,
+        "" | "~" | "null" | "Null" | "NULL" => TypedValue::Nothing,
+        "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => TypedValue::Bool,
         _ if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-            Meaning::Whole(text.parse().unwrap_or(i128::MAX))
+            TypedValue::Whole(text.parse().unwrap_or(i128::MAX))
         }
-        _ if is_float && text.parse::<f64>().is_ok() => Meaning::Number,
-        _ => Meaning::Text(text),
+        _ if is_float && text.parse::<f64>().is_ok() => TypedValue::Number,
+        _ => TypedValue::Text(text),
     }
 }
 
@@ -145,10 +145,10 @@ mod tests {
             ("a number", "0.01|1e3|.5|-1.5"),
         ] {
             for text in texts.split('|') {
-                assert_eq!(Value::scalar(text, false).noun(), noun, "{text}");
+                assert_eq!(Value::scalar(text, false).type_name(), noun, "{text}");
             }
         }
-        assert_eq!(Value::scalar("7", true).noun(), "a quoted number");
-        assert_eq!(Value::scalar("true", true).noun(), "a string");
+        assert_eq!(Value::scalar("7", true).type_name(), "a quoted number");
+        assert_eq!(Value::scalar("true", true).type_name(), "a string");
     }
 }

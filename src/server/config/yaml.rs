@@ -5,23 +5,23 @@
 
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
 
-use super::diagnose::{Kind, Place, Problem};
+use super::diagnose::{Problem, ProblemKind, SourceSpan};
 use super::value::{Body, Entry, Value};
 
 /// The maximum nesting depth of YAML values. `cluster.kat` needs only four levels.
 pub(super) const DEPTH_MAX: usize = 16;
 
 /// A list or mapping that is still being parsed, and the key whose value comes next.
-type Open = (Value, Option<(String, Place)>);
+type OpenCollection = (Value, Option<(String, SourceSpan)>);
 
 /// Parses a text that has exactly one YAML document.
 pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     let text = &with_spaces_after_colons(text);
     let lines: Vec<&str> = text.split('\n').collect();
     let mut parser = Parser::new_from_str(text);
-    let mut open: Vec<Open> = Vec::new();
+    let mut open: Vec<OpenCollection> = Vec::new();
     let mut document = None;
-    let mut document_start = Place::default();
+    let mut document_start = SourceSpan::default();
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
             let place = place_of(*error.marker(), *error.marker(), &lines);
@@ -47,18 +47,18 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
             }
             Event::Alias(_) => return Err(refused(place, "aliases")),
             Event::Scalar(text, style, anchor, tag) => {
-                refuse_marks(anchor, tag.is_some(), place)?;
+                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
                 let quoted = style != ScalarStyle::Plain;
                 let body = Body::Scalar { text: text.into_owned(), quoted };
                 add(&mut open, &mut document, Value { place, body }, span.is_empty())?;
                 continue;
             }
             Event::SequenceStart(anchor, tag) => {
-                refuse_marks(anchor, tag.is_some(), place)?;
+                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
                 Body::List(Vec::new())
             }
             Event::MappingStart(anchor, tag) => {
-                refuse_marks(anchor, tag.is_some(), place)?;
+                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
                 Body::Map(Vec::new())
             }
             Event::SequenceEnd | Event::MappingEnd => {
@@ -74,7 +74,7 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
         }
         open.push((Value { place, body: begun }, None));
     }
-    let empty = || syntax(Place { line: 1, column: 1, width: 1 }, "the file is empty", "");
+    let empty = || syntax(SourceSpan { line: 1, column: 1, width: 1 }, "the file is empty", "");
     document.ok_or_else(empty)
 }
 
@@ -123,7 +123,7 @@ pub(super) fn with_spaces_after_colons(text: &str) -> String {
 
 /// Adds a complete value to the innermost open list or mapping, or makes it the document.
 fn add(
-    open: &mut [Open],
+    open: &mut [OpenCollection],
     document: &mut Option<Value>,
     mut value: Value,
     is_absent: bool,
@@ -157,7 +157,7 @@ fn add(
     Ok(())
 }
 
-fn refuse_marks(anchor: usize, has_tag: bool, place: Place) -> Result<(), Problem> {
+fn refuse_anchor_or_tag(anchor: usize, has_tag: bool, place: SourceSpan) -> Result<(), Problem> {
     match has_tag {
         _ if anchor > 0 => Err(refused(place, "anchors")),
         true => Err(refused(place, "tags")),
@@ -165,22 +165,22 @@ fn refuse_marks(anchor: usize, has_tag: bool, place: Place) -> Result<(), Proble
     }
 }
 
-fn refused(place: Place, what: &str) -> Problem {
+fn refused(place: SourceSpan, what: &str) -> Problem {
     syntax(place, &format!("YAML {what} are not accepted"), "write the value out")
 }
 
-fn syntax(place: Place, what: &str, hint: &str) -> Problem {
+fn syntax(place: SourceSpan, what: &str, hint: &str) -> Problem {
     let fix = "kat-agent config example   prints a complete file";
-    Problem::new(Kind::SYNTAX, what, fix).at(place, hint)
+    Problem::new(ProblemKind::SYNTAX, what, fix).at(place, hint)
 }
 
-/// Converts a parser span to a `Place`: the span's first line, never past that line's end.
-fn place_of(start: Marker, end: Marker, lines: &[&str]) -> Place {
+/// Converts a parser span to a `SourceSpan`: the span's first line, never past that line's end.
+fn place_of(start: Marker, end: Marker, lines: &[&str]) -> SourceSpan {
     let line = start.line().clamp(1, lines.len());
     let length = lines[line - 1].chars().count();
     let column = start.col().min(length) + 1;
     let end = if end.line() == start.line() { end.col() } else { length };
-    Place { line, column, width: (end.min(length) + 1).saturating_sub(column).max(1) }
+    SourceSpan { line, column, width: (end.min(length) + 1).saturating_sub(column).max(1) }
 }
 
 #[cfg(test)]
@@ -203,7 +203,7 @@ mod tests {
             (&"- ".repeat(1000), "1:33: the file nests too deeply"),
         ] {
             let problem = parse(text).unwrap_err();
-            let Place { line, column, .. } = problem.labels[0].0;
+            let SourceSpan { line, column, .. } = problem.labels[0].0;
             let found = format!("{line}:{column}: {}", problem.what);
             assert_eq!(found, expected, "{text}");
         }
@@ -232,9 +232,9 @@ mod tests {
         let value = parse("a:\n  b: héllo # prose\r\n  c: [1, 22]\n").unwrap();
         let Body::Map(map) = value.body else { panic!("no mapping") };
         let Body::Map(map) = &map[0].value.body else { panic!("no mapping") };
-        assert_eq!(map[0].place, Place { line: 2, column: 3, width: 1 });
-        assert_eq!(map[0].value.place, Place { line: 2, column: 6, width: 5 });
+        assert_eq!(map[0].place, SourceSpan { line: 2, column: 3, width: 1 });
+        assert_eq!(map[0].value.place, SourceSpan { line: 2, column: 6, width: 5 });
         let Body::List(list) = &map[1].value.body else { panic!("no list") };
-        assert_eq!(list[1].place, Place { line: 3, column: 10, width: 2 });
+        assert_eq!(list[1].place, SourceSpan { line: 3, column: 10, width: 2 });
     }
 }

@@ -17,7 +17,7 @@ const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the sorted URLs that `flag` advertises. If the flag has its default, on `localhost`, and
 /// the member listens on `0.0.0.0`, the URL has the source address of the default route instead.
-pub(super) fn advertised(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
+pub(super) fn advertised_urls(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
     let given = sorted(urls(flags.text(flag)));
     let default = find(flag).expect("the flag is in the table").default;
     // If `--initial-cluster` lists this member on `localhost`, it must advertise that URL.

@@ -15,7 +15,7 @@ use super::discovery::Discovery;
 use super::flag_error::FlagError;
 use super::lost;
 use super::parse::Flags;
-use super::srv::Srv;
+use super::srv::SrvDiscovery;
 use super::url::{are_same, check_url, urls};
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
@@ -23,13 +23,13 @@ use crate::member::{NamedMembers, Origin};
 use kat_core::store::stock::Release;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
-use kat_upkeep::repair::{Declined, Lost, claim};
+use kat_upkeep::repair::{LostMember, RepairError, claim};
 use kat_wire::api::{MemberList, Transport};
 use kat_wire::transport::{Program, check_stock_version};
 
 /// The ID of a cluster in the compatible phase of a migration, and the oldest release among its
 /// stock etcd members.
-type Compatible = (ClusterId, Option<Release>);
+type CompatibleCluster = (ClusterId, Option<Release>);
 
 /// The bootstrap flags of a member without data: `--initial-cluster*` and `--discovery-*`.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ pub(super) struct Bootstrap {
     token: String,
     is_joining: bool,
     discovery: Option<Discovery>,
-    srv: Option<Srv>,
+    srv: Option<SrvDiscovery>,
 }
 
 impl Bootstrap {
@@ -52,11 +52,11 @@ impl Bootstrap {
     ) -> Result<Bootstrap, FlagError> {
         let own = || NamedMembers::from([(name.to_owned(), advertised.to_vec())]);
         let is_joining = flags.text("initial-cluster-state") == "existing";
-        let srv = Srv::from_flags(flags, advertised)?;
+        let srv = SrvDiscovery::from_flags(flags, advertised)?;
         let discovery = Discovery::from_flags(flags)?;
         let is_static = discovery.is_none() && srv.is_none();
         let members = match flags.is_given("initial-cluster") && is_static {
-            true => named(flags.text("initial-cluster"))?,
+            true => parse_initial_cluster(flags.text("initial-cluster"))?,
             false => own(),
         };
         if name.is_empty() {
@@ -77,7 +77,8 @@ impl Bootstrap {
         let mut all: Vec<_> = members.values().flatten().collect();
         all.sort_unstable();
         if all.windows(2).any(|pair| pair[0] == pair[1]) {
-            let text = format!("initial cluster {} has duplicate url", list(&members));
+            let text =
+                format!("initial cluster {} has duplicate url", format_initial_cluster(&members));
             return Err(FlagError::new(text));
         }
         if is_joining && discovery.is_some() {
@@ -113,12 +114,13 @@ impl Bootstrap {
         repairs.close(transport, Some(identity));
         repairs.maybe_stand_by(sockets, transport);
         let founds = (!self.is_joining).then_some(identity.cluster);
-        let found = lost::find(transport, repairs, &self.name, &self.members, founds).await?;
+        let found =
+            lost::find_lost_member(transport, repairs, &self.name, &self.members, founds).await?;
         let Some((list, old)) = found else {
             return self.origin(transport).await;
         };
         let others = list.members.into_iter().filter(|member| member.id != old.0);
-        let lost = Lost {
+        let lost = LostMember {
             text: "the data directory is empty".to_owned(),
             cluster: Some(list.cluster),
             member: None,
@@ -127,8 +129,8 @@ impl Bootstrap {
         };
         let claimed = claim(repairs, transport, lost).await;
         claimed.map(|it| Origin::joined(it.member, it.cluster)).map_err(|declined| match declined {
-            Declined::Failed(report) => report,
-            Declined::Because(why) => {
+            RepairError::Failed(report) => report,
+            RepairError::Because(why) => {
                 let report = already_bootstrapped(old);
                 // Start scripts look at the end of the reason.
                 Report { what: format!("{}; it is not replaced: {why}", report.what), ..report }
@@ -146,12 +148,12 @@ impl Bootstrap {
             return self.join(transport).await;
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
-        let (clusters, compatible) = self.ask_others(transport).await?;
+        let (clusters, compatible) = self.query_peers(transport).await?;
         // The pods of a StatefulSet share their flags, so a re-added pod also has the state `new`.
         let cluster = Origin::founded(own, &self.members, &self.token).identity.cluster;
         let lists = clusters.iter().filter(|list| list.cluster == cluster && compatible.is_none());
         if let Some(list) = lists.max_by_key(|list| list.applied)
-            && let Some(id) = lost::added(list, &self.members[&self.name])
+            && let Some(id) = lost::unstarted_member_id(list, &self.members[&self.name])
         {
             return Ok(Origin::joined(id, list.cluster));
         }
@@ -159,8 +161,8 @@ impl Bootstrap {
             return Err(already_bootstrapped(own));
         }
         if let Some(discovery) = &self.discovery {
-            let list = discovery.join(own, &list(&self.members)).await?;
-            self.members = named(&list)?;
+            let list = discovery.join(own, &format_initial_cluster(&self.members)).await?;
+            self.members = parse_initial_cluster(&list)?;
         }
         let origin = Origin::founded(own, &self.members, &self.token);
         if clusters.iter().any(|cluster| was_removed(cluster, &origin)) {
@@ -171,23 +173,24 @@ impl Bootstrap {
             Some((cluster, stock_release)) if cluster == origin.identity.cluster => {
                 Ok(Origin { is_compatible: true, stock_release, ..Origin::joined(own, cluster) })
             }
-            Some((cluster, _)) => Err(other_cluster(cluster, origin.identity.cluster)),
+            Some((cluster, _)) => Err(cluster_id_mismatch_error(cluster, origin.identity.cluster)),
         }
     }
 
     /// Returns the member lists of the peers that respond, and their cluster if it is in the
     /// compatible phase. Fails if a peer runs a version of stock etcd that kat cannot mix with.
-    async fn ask_others(
+    async fn query_peers(
         &self,
         transport: &Transport,
-    ) -> Result<(Vec<MemberList>, Option<Compatible>), Report> {
+    ) -> Result<(Vec<MemberList>, Option<CompatibleCluster>), Report> {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
         let (mut lists, mut programs) = (Vec::new(), Vec::new());
         for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
             match answer {
                 Ok((list, program)) => {
                     if let Program::Stock(version) = &program {
-                        check_stock_version(version, false).map_err(|why| stock_cluster(&why))?;
+                        check_stock_version(version, false)
+                            .map_err(|why| incompatible_version_error(&why))?;
                     }
                     programs.push((list.cluster, program));
                     lists.push(list);
@@ -204,18 +207,22 @@ impl Bootstrap {
 
     /// Finds this member's ID in an existing cluster, for `--initial-cluster-state=existing`.
     async fn join(&self, transport: &Transport) -> Result<Origin, Report> {
-        let (mut lists, compatible) = self.ask_others(transport).await?;
+        let (mut lists, compatible) = self.query_peers(transport).await?;
         if compatible.is_some() && lists.iter().any(|list| self.find_own(list).is_ok()) {
             // Stock etcd does not report the applied index of its member list.
             lists.retain(|list| self.find_own(list).is_ok());
         }
         let stock_release = compatible.and_then(|(_, release)| release);
-        Ok(Origin { is_compatible: compatible.is_some(), stock_release, ..self.joined(lists)? })
+        Ok(Origin {
+            is_compatible: compatible.is_some(),
+            stock_release,
+            ..self.origin_from_lists(lists)?
+        })
     }
 
     /// Finds this member in the member list with the highest applied index. A lagging peer may
     /// still list this member's predecessor, at the same URLs.
-    fn joined(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
+    fn origin_from_lists(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
         let refused = |why: String| {
             let fix = "add this member with `etcdctl member add`, and start it with the flags that \
                        it prints";
@@ -233,9 +240,9 @@ impl Bootstrap {
             Ok(own) if is_equal(&self.members[&self.name], &own.peer_ur_ls) => {
                 Err(already_bootstrapped(MemberId(own.id)))
             }
-            Ok(other) => Err(same_address(&self.members[&self.name], other)),
+            Ok(other) => Err(address_conflict_error(&self.members[&self.name], other)),
             Err(why) => {
-                let urls = list(&self.members);
+                let urls = format_initial_cluster(&self.members);
                 Err(refused(format!("error validating peerURLs {urls}: {why}")))
             }
         }
@@ -279,13 +286,17 @@ fn is_equal(some: &[String], others: &[String]) -> bool {
 
 /// Returns the peer URLs of all members in `--initial-cluster`. A member with data ignores the flag
 /// for bootstrap, but may still query these URLs to learn whether it was removed.
-pub(super) fn named_urls(flags: &Flags) -> Vec<String> {
-    named(flags.text("initial-cluster")).unwrap_or_default().into_values().flatten().collect()
+pub(super) fn initial_cluster_urls(flags: &Flags) -> Vec<String> {
+    parse_initial_cluster(flags.text("initial-cluster"))
+        .unwrap_or_default()
+        .into_values()
+        .flatten()
+        .collect()
 }
 
 /// Parses a list such as `a=http://a:2380,b=http://b:2380`. A member with several URLs appears once
 /// for each URL.
-fn named(text: &str) -> Result<NamedMembers, FlagError> {
+fn parse_initial_cluster(text: &str) -> Result<NamedMembers, FlagError> {
     let mut members = NamedMembers::new();
     for part in urls(text) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
@@ -297,8 +308,8 @@ fn named(text: &str) -> Result<NamedMembers, FlagError> {
     Ok(members)
 }
 
-/// Formats members as a value of `--initial-cluster`; the inverse of [`named`].
-fn list(members: &NamedMembers) -> String {
+/// Formats members as a value of `--initial-cluster`; the inverse of [`parse_initial_cluster`].
+fn format_initial_cluster(members: &NamedMembers) -> String {
     let pairs = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
     pairs.map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
@@ -317,7 +328,7 @@ fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
         && cluster.members.iter().all(|member| member.id != own)
 }
 
-pub(super) fn stock_cluster(why: &str) -> Report {
+pub(super) fn incompatible_version_error(why: &str) -> Report {
     let fix = "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
                member remove`. Upgrade etcd first; or stop all members, and start kat on each";
     // This prefix is etcd's error text.
@@ -325,7 +336,7 @@ pub(super) fn stock_cluster(why: &str) -> Report {
     Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why)
 }
 
-fn other_cluster(theirs: ClusterId, own: ClusterId) -> Report {
+fn cluster_id_mismatch_error(theirs: ClusterId, own: ClusterId) -> Report {
     let what = format!("the other members have cluster ID {theirs}, and the flags give {own}");
     let fix = "use their --initial-cluster and --initial-cluster-token; for a member that was \
                added later, --initial-cluster-state=existing";
@@ -354,7 +365,7 @@ fn already_bootstrapped(id: MemberId) -> Report {
 
 /// Returns the error for peer URLs that resolve to the address of another member, which has served
 /// clients under other URLs.
-fn same_address(urls: &[String], other: &Member) -> Report {
+fn address_conflict_error(urls: &[String], other: &Member) -> Report {
     let (urls, theirs) = (urls.join(","), other.peer_ur_ls.join(","));
     let why = format!(
         "{urls} resolves to the address of member {} ({theirs}), which has served clients",
@@ -397,10 +408,11 @@ mod tests {
             };
             let list =
                 MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
-            let (name, members, token) = ("a".to_owned(), named(flag).unwrap(), String::new());
+            let (name, members, token) =
+                ("a".to_owned(), parse_initial_cluster(flag).unwrap(), String::new());
             let joining =
                 Bootstrap { name, members, token, is_joining: true, discovery: None, srv: None };
-            joining.joined(vec![list]).map(|origin| origin.identity.member)
+            joining.origin_from_lists(vec![list]).map(|origin| origin.identity.member)
         };
         let flag = format!("a={new},b={healthy}");
         let mut rows = [(1, new, false), (2, healthy, true)];
@@ -415,7 +427,7 @@ mod tests {
 
     #[test]
     fn a_replaced_member_is_found_although_another_one_is_behind() {
-        let members = named("a=http://a:2380,b=http://b:2380").unwrap();
+        let members = parse_initial_cluster("a=http://a:2380,b=http://b:2380").unwrap();
         let token = String::new();
         let joining = Bootstrap {
             name: "b".to_owned(),
@@ -428,11 +440,11 @@ mod tests {
         for had_served in [false, true] {
             let (behind, newest) = (listed(10, 2, had_served), listed(12, 3, false));
             for lists in [vec![behind.clone(), newest.clone()], vec![newest, behind.clone()]] {
-                let origin = joining.joined(lists).unwrap();
+                let origin = joining.origin_from_lists(lists).unwrap();
                 assert_eq!(origin.identity.member, MemberId(3));
             }
-            assert_eq!(joining.joined(vec![behind]).is_err(), had_served);
+            assert_eq!(joining.origin_from_lists(vec![behind]).is_err(), had_served);
         }
-        assert!(joining.joined(Vec::new()).is_err());
+        assert!(joining.origin_from_lists(Vec::new()).is_err());
     }
 }

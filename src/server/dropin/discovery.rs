@@ -39,7 +39,7 @@ pub(super) struct Discovery {
 /// The reason why a discovery attempt failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-enum Obstacle {
+enum DiscoveryError {
     /// A request to the discovery service failed. It is retried if the service is unavailable.
     Store(#[from] Error),
     /// A permanent failure, such as a full cluster: the operator must act, or use a new token.
@@ -90,7 +90,7 @@ impl Discovery {
         loop {
             match self.attempt(&store, own, member).await {
                 Ok(members) => return Ok(members),
-                Err(Obstacle::Store(why)) if why.is_unavailable() => {
+                Err(DiscoveryError::Store(why)) if why.is_unavailable() => {
                     tracing::warn!(%why, "retry connecting to discovery service");
                 }
                 Err(why) => return Err(refused(why.to_string())),
@@ -123,7 +123,7 @@ impl Discovery {
         store: &EtcdStore,
         own: MemberId,
         member: &str,
-    ) -> Result<String, Obstacle> {
+    ) -> Result<String, DiscoveryError> {
         let size = store.get(&self.key("_config/size")).await?;
         let size = size.ok_or_else(|| refused("discovery: size key not found"))?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|size| size.trim().parse().ok());
@@ -131,13 +131,13 @@ impl Discovery {
         let size = size.ok_or_else(|| refused("discovery: size key is bad"))?;
         let (key, prefix) = (self.key(&format!("members/{own}")), self.key("members/"));
         let is_listed = |founders: &[KV]| founders.iter().any(|founder| founder.key == key);
-        let founders = first(store.list(&prefix).await?.items, size);
+        let founders = first_registered(store.list(&prefix).await?.items, size);
         if !is_listed(&founders) && founders.len() < size {
             store.put(&key, member.as_bytes()).await?;
         }
         loop {
             let listing = store.list(&prefix).await?;
-            let founders = first(listing.items, size);
+            let founders = first_registered(listing.items, size);
             match (founders.len() == size, is_listed(&founders)) {
                 (true, true) => return list(&founders),
                 (true, false) => return Err(refused("discovery: cluster is full")),
@@ -157,19 +157,19 @@ impl Discovery {
     }
 }
 
-fn refused(why: &str) -> Obstacle {
-    Obstacle::Refused(why.to_owned())
+fn refused(why: &str) -> DiscoveryError {
+    DiscoveryError::Refused(why.to_owned())
 }
 
 /// Returns the first `size` members that registered; they bootstrap the cluster.
-fn first(mut members: Vec<KV>, size: usize) -> Vec<KV> {
+fn first_registered(mut members: Vec<KV>, size: usize) -> Vec<KV> {
     members.sort_by_key(|member| member.version);
     members.truncate(size);
     members
 }
 
 /// Joins the registered `name=url` values into a value of `--initial-cluster`.
-fn list(members: &[KV]) -> Result<String, Obstacle> {
+fn list(members: &[KV]) -> Result<String, DiscoveryError> {
     let values = members.iter().map(|member| std::str::from_utf8(&member.value));
     let values: Vec<_> =
         values.collect::<Result<_, _>>().map_err(|_utf8| refused("discovery: invalid peer URL"))?;
@@ -207,7 +207,7 @@ mod tests {
             value: format!("{name}=http://{name}:1").into(),
             version: Revision(version),
         };
-        let members = first(vec![member("a", 9), member("b", 3), member("c", 5)], 2);
+        let members = first_registered(vec![member("a", 9), member("b", 3), member("c", 5)], 2);
         assert!(matches!(list(&members), Ok(list) if list == "b=http://b:1,c=http://c:1"));
     }
 }

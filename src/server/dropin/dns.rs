@@ -9,11 +9,11 @@ use kat_proto::endpoint::{Endpoint, Socket};
 use kat_wire::net::dns::{self, NameServers};
 
 /// The DNS record type SRV.
-const SERVICE: u16 = 33;
+const SRV_RECORD_TYPE: u16 = 33;
 
 /// The DNS domain that has the SRV records of a cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Domain {
+pub(super) struct SrvDomain {
     /// The value of `--discovery-srv`.
     pub(super) name: String,
     /// The value of `--discovery-srv-name`, which distinguishes the clusters of a domain.
@@ -31,9 +31,9 @@ pub(super) struct Record {
     pub(super) weight: u16,
 }
 
-impl Domain {
+impl SrvDomain {
     /// Returns the DNS name of a service such as `etcd-server`.
-    pub(super) fn query(&self, service: &str, is_secure: bool) -> String {
+    pub(super) fn service_name(&self, service: &str, is_secure: bool) -> String {
         let ssl = if is_secure { "-ssl" } else { "" };
         let dash = if self.suffix.is_empty() { "" } else { "-" };
         format!("_{service}{ssl}{dash}{}._tcp.{}", self.suffix, self.name)
@@ -43,7 +43,8 @@ impl Domain {
     /// so all members see the same order. Fails only if neither group has a record.
     pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
         let servers = NameServers::of_system();
-        let queries = [true, false].map(|is_secure| (self.query(service, is_secure), is_secure));
+        let queries =
+            [true, false].map(|is_secure| (self.service_name(service, is_secure), is_secure));
         let lookups = queries.iter().map(|(query, is_secure)| look_up(&servers, query, *is_secure));
         let outcomes = join_all(lookups).await;
         let (mut records, mut errors) = (Vec::new(), Vec::new());
@@ -71,7 +72,10 @@ async fn look_up(
 ) -> Result<Vec<Record>, String> {
     let mut failure = None;
     for name in servers.full_names(query) {
-        match servers.ask(&name, SERVICE, |response| dns::records::<6>(response, SERVICE)).await {
+        match servers
+            .ask(&name, SRV_RECORD_TYPE, |response| dns::records::<6>(response, SRV_RECORD_TYPE))
+            .await
+        {
             Ok(found) if !found.is_empty() => return records_in(&found, is_secure),
             Ok(_) => {}
             Err(why) => failure = failure.or(Some(why)),
@@ -107,9 +111,10 @@ mod tests {
 
     #[test]
     fn the_suffix_follows_the_mark_of_tls() {
-        let domain = |suffix: &str| Domain { name: "a.test".to_owned(), suffix: suffix.to_owned() };
-        assert_eq!(domain("").query("etcd-server", false), "_etcd-server._tcp.a.test");
-        assert_eq!(domain("b").query("etcd-client", true), "_etcd-client-ssl-b._tcp.a.test");
+        let domain =
+            |suffix: &str| SrvDomain { name: "a.test".to_owned(), suffix: suffix.to_owned() };
+        assert_eq!(domain("").service_name("etcd-server", false), "_etcd-server._tcp.a.test");
+        assert_eq!(domain("b").service_name("etcd-client", true), "_etcd-client-ssl-b._tcp.a.test");
     }
 
     #[test]

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use super::flag_error::FlagError;
-use super::flags::{Flag, Kind, NOW_GATES, find, is_older};
+use super::flags::{FLAGS_REPLACED_BY_GATES, Flag, Kind, find, is_dropped_flag};
 use super::number::whole_number;
 use super::value::{boolean, check, normalized};
-use crate::config::{Document, Entry, Meaning, Value, parse_lenient};
+use crate::config::{Document, Entry, TypedValue, Value, parse_lenient};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The nested keys of the configuration file, each with the flag that it sets.
-const IN_GROUPS: &[(&str, &str)] = &[
+const NESTED_KEYS: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
     ("client-transport-security.key-file", "key-file"),
     ("client-transport-security.client-cert-file", "client-cert-file"),
@@ -44,7 +44,7 @@ const IN_GROUPS: &[(&str, &str)] = &[
 ];
 
 /// Nested keys whose flags can also be set by a top-level key.
-const ALSO_IN_GROUPS: &[(&str, &str)] = &[
+const NESTED_KEY_ALIASES: &[(&str, &str)] = &[
     ("discovery-config.client.secure.cert", "discovery-cert"),
     ("discovery-config.client.secure.key", "discovery-key"),
     ("discovery-config.client.secure.cacert", "discovery-cacert"),
@@ -68,7 +68,7 @@ const WERE_EXPERIMENTAL: &[&str] = &[
 
 /// Flags that the configuration file cannot set. The sample file that comes with etcd has
 /// `discovery-fallback: 'proxy'`, which etcd ignores.
-const NOT_KEYS: &[&str] =
+const FLAGS_WITHOUT_KEY: &[&str] =
     &["config-file", "version", "discovery-fallback", "client-crl-file", "peer-crl-file"];
 
 /// Flags for which an empty string in the file keeps the default, as it does for URL flags.
@@ -80,11 +80,11 @@ const EMPTY_IS_DEFAULT: &[&str] = &[
 ];
 
 /// A key that restricts access and has no flag. A file that gives it a value is refused.
-const NOT_SUPPORTED: &str = "client-transport-security.allowed-cn";
+const UNSUPPORTED_KEY: &str = "client-transport-security.allowed-cn";
 
 /// The settings of an etcd configuration file, and the warnings to log about the file.
 #[derive(Debug, Default)]
-pub(super) struct Contents {
+pub(super) struct FileSettings {
     /// The values, by flag.
     pub(super) given: BTreeMap<&'static str, String>,
     pub(super) warnings: Vec<String>,
@@ -93,7 +93,7 @@ pub(super) struct Contents {
 }
 
 /// Reads the etcd configuration file at `path`.
-pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
+pub(super) fn read(path: &str) -> Result<FileSettings, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
     // No-break spaces come with text copied from a web page, and are no whitespace in YAML.
@@ -109,26 +109,26 @@ pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
     Ok(contents)
 }
 
-fn read_text(text: &str) -> Result<Contents, FlagError> {
+fn read_text(text: &str) -> Result<FileSettings, FlagError> {
     // JSON may contain tabs where YAML may not.
     let Document { root, warnings } = match serde_json::from_str(text) {
         Ok(json) => Document { root: Value::of_json(&json), warnings: Vec::new() },
         Err(_) => parse_lenient(text).map_err(FlagError::new)?,
     };
-    let mut contents = Contents { warnings, ..Contents::default() };
-    if root.meaning() == Meaning::Nothing {
+    let mut contents = FileSettings { warnings, ..FileSettings::default() };
+    if root.meaning() == TypedValue::Nothing {
         contents.warnings.push("the file has no settings: all have their defaults".to_owned());
     }
     contents.read_group(&root, "")?;
     Ok(contents)
 }
 
-impl Contents {
+impl FileSettings {
     /// Reads the file's top-level mapping, or the nested mapping whose keys begin with `prefix`.
     fn read_group(&mut self, value: &Value, prefix: &str) -> Result<(), FlagError> {
         let entries = match value.meaning() {
-            Meaning::Map(entries) => entries,
-            Meaning::Nothing => return Ok(()),
+            TypedValue::Map(entries) => entries,
+            TypedValue::Nothing => return Ok(()),
             _ => {
                 let place = prefix.strip_suffix('.').unwrap_or("the file");
                 return Err(FlagError::new(format!("{place} must have keys and values")));
@@ -154,22 +154,24 @@ impl Contents {
     }
 
     fn read_key(&mut self, key: String, value: &Value) -> Result<(), FlagError> {
-        if key == NOT_SUPPORTED {
+        if key == UNSUPPORTED_KEY {
             return match value.meaning() {
-                Meaning::Nothing | Meaning::List([]) | Meaning::Text("") => Ok(()),
+                TypedValue::Nothing | TypedValue::List([]) | TypedValue::Text("") => Ok(()),
                 _ => Err(FlagError::new(format!("{key} is not supported"))),
             };
         }
-        if let Some((inside, _)) = IN_GROUPS.iter().find(|(_, flag)| *flag == key) {
+        if let Some((inside, _)) = NESTED_KEYS.iter().find(|(_, flag)| *flag == key) {
             self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
             return Ok(());
         }
         let name = in_groups().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
-        match find(name.unwrap_or(&key)).filter(|flag| !NOT_KEYS.contains(&flag.name)) {
-            Some(flag) if is_older(flag) && checked(flag, &key, value).is_err() => {
+        match find(name.unwrap_or(&key)).filter(|flag| !FLAGS_WITHOUT_KEY.contains(&flag.name)) {
+            Some(flag) if is_dropped_flag(flag) && validated_value(flag, &key, value).is_err() => {
                 self.unknown.push(key);
             }
-            Some(flag) => self.given.extend(checked(flag, &key, value)?.map(|it| (flag.name, it))),
+            Some(flag) => {
+                self.given.extend(validated_value(flag, &key, value)?.map(|it| (flag.name, it)));
+            }
             None => self.unknown.push(key),
         }
         Ok(())
@@ -178,7 +180,8 @@ impl Contents {
     /// Reads a key of an older etcd as the setting that has replaced it. etcd 3.7 ignores such
     /// keys, so an invalid value is no reason to refuse the file.
     fn read_experimental(&mut self, key: String, value: &Value) {
-        let gate = NOW_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
+        let gate =
+            FLAGS_REPLACED_BY_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
         // The key for `--snapshot-catchup-entries` was spelt unlike its flag.
         let spelt = key.replace("catch-up", "catchup");
         let name = WERE_EXPERIMENTAL.iter().find(|name| spelt == format!("experimental-{name}"));
@@ -191,7 +194,7 @@ impl Contents {
             format!("the key {key} is now feature-gates: {gate}={is_on}")
         } else if let Some(flag) = name.and_then(|name| find(name))
             && !self.given.contains_key(flag.name)
-            && let Ok(Some(text)) = checked(flag, &key, value)
+            && let Ok(Some(text)) = validated_value(flag, &key, value)
         {
             self.given.insert(flag.name, text);
             format!("the key {key} is now {}", flag.name)
@@ -203,17 +206,18 @@ impl Contents {
 }
 
 fn in_groups() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
-    IN_GROUPS.iter().chain(ALSO_IN_GROUPS)
+    NESTED_KEYS.iter().chain(NESTED_KEY_ALIASES)
 }
 
 /// Validates a key's value, and returns it in the syntax of its flag; `None` keeps the default.
-fn checked(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
-    let is_nested = |item: &Value| matches!(item.meaning(), Meaning::Map(_) | Meaning::List(_));
+fn validated_value(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
+    let is_nested =
+        |item: &Value| matches!(item.meaning(), TypedValue::Map(_) | TypedValue::List(_));
     match value.meaning() {
-        Meaning::Map(_) => {
+        TypedValue::Map(_) => {
             return Err(FlagError::new(format!("{key} must have a value, not keys")));
         }
-        Meaning::List(list) if list.iter().any(is_nested) => {
+        TypedValue::List(list) if list.iter().any(is_nested) => {
             return Err(FlagError::new(format!("the items of {key} must be plain values")));
         }
         _ => {}
@@ -228,10 +232,10 @@ fn checked(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, Flag
 fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
     let text = value.plain_text();
     Some(match (value.meaning(), flag.kind, whole_number(text)) {
-        (Meaning::Text(""), ..) if EMPTY_IS_DEFAULT.contains(&flag.name) => return None,
-        (Meaning::Nothing | Meaning::List([]), ..)
-        | (Meaning::Text(""), Kind::Choice(_) | Kind::Urls, _) => return None,
-        (Meaning::List(list), ..) => {
+        (TypedValue::Text(""), ..) if EMPTY_IS_DEFAULT.contains(&flag.name) => return None,
+        (TypedValue::Nothing | TypedValue::List([]), ..)
+        | (TypedValue::Text(""), Kind::Choice(_) | Kind::Urls, _) => return None,
+        (TypedValue::List(list), ..) => {
             list.iter().map(Value::plain_text).collect::<Vec<_>>().join(",")
         }
         (.., Some(0)) if flag.name == "self-signed-cert-validity" => return None,
@@ -308,7 +312,7 @@ mod tests {
             ("max-learners", "3"),
         ];
         assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
-        let Contents { warnings, unknown, .. } = read_text(text).unwrap();
+        let FileSettings { warnings, unknown, .. } = read_text(text).unwrap();
         assert_eq!((warnings.len(), unknown.len()), (2, 3), "{warnings:?} {unknown:?}");
     }
 

@@ -226,7 +226,7 @@ pub(super) const FLAGS: &[Flag] = &[
 
 /// Flags of etcd 3.4 to 3.6 that 3.7 has dropped. A takeover starts with the old command line.
 #[rustfmt::skip]
-const OLDER: &[Flag] = &[
+const DROPPED_FLAGS: &[Flag] = &[
     flag("debug", Bool, "false", HasNone, "Of etcd 3.4; use --log-level=debug."),
     flag("log-output", Text, "default", HasNone, "Of etcd 3.4; use --log-outputs."),
     flag("log-package-levels", Text, "", HasNone, "Of etcd 3.4; use --log-level."),
@@ -246,7 +246,7 @@ const OLDER: &[Flag] = &[
 
 /// Flags of older releases that take no separate value: accepted with a warning.
 #[rustfmt::skip]
-pub(super) const REMOVED: &[&str] = &[
+pub(super) const IGNORED_OLD_FLAGS: &[&str] = &[
     "enable-v2",
     "cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",
     "max-result-buffer", "max-retry-attempts", "peer-heartbeat-interval", "peer-election-timeout",
@@ -255,7 +255,7 @@ pub(super) const REMOVED: &[&str] = &[
 
 /// The maturity of a feature gate, which decides the gate's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum GateStage {
     /// Off by default.
     Alpha,
     /// On by default.
@@ -266,26 +266,26 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Gate {
     pub(super) name: &'static str,
-    pub(super) stage: Stage,
+    pub(super) stage: GateStage,
 }
 
-const fn gate(name: &'static str, stage: Stage) -> Gate {
+const fn gate(name: &'static str, stage: GateStage) -> Gate {
     Gate { name, stage }
 }
 
 /// All feature gates, including `AllAlpha` and `AllBeta`, which set all gates of a stage.
 pub(super) const GATES: &[Gate] = &[
-    gate(ALL_ALPHA, Stage::Alpha),
-    gate(ALL_BETA, Stage::Beta),
-    gate("CompactHashCheck", Stage::Alpha),
-    gate("FastLeaseKeepAlive", Stage::Beta),
-    gate("InitialCorruptCheck", Stage::Alpha),
-    gate("LeaseCheckpoint", Stage::Alpha),
-    gate("LeaseCheckpointPersist", Stage::Alpha),
-    gate("PriorityRequest", Stage::Alpha),
-    gate("SetMemberLocalAddr", Stage::Alpha),
-    gate("StopGRPCServiceOnDefrag", Stage::Alpha),
-    gate("TxnModeWriteWithSharedBuffer", Stage::Beta),
+    gate(ALL_ALPHA, GateStage::Alpha),
+    gate(ALL_BETA, GateStage::Beta),
+    gate("CompactHashCheck", GateStage::Alpha),
+    gate("FastLeaseKeepAlive", GateStage::Beta),
+    gate("InitialCorruptCheck", GateStage::Alpha),
+    gate("LeaseCheckpoint", GateStage::Alpha),
+    gate("LeaseCheckpointPersist", GateStage::Alpha),
+    gate("PriorityRequest", GateStage::Alpha),
+    gate("SetMemberLocalAddr", GateStage::Alpha),
+    gate("StopGRPCServiceOnDefrag", GateStage::Alpha),
+    gate("TxnModeWriteWithSharedBuffer", GateStage::Beta),
 ];
 
 /// Gates that are accepted and change nothing.
@@ -302,7 +302,7 @@ pub(super) const ALL_ALPHA: &str = "AllAlpha";
 pub(super) const ALL_BETA: &str = "AllBeta";
 
 /// Flags of etcd 3.5 and 3.6 that are feature gates now.
-pub(super) const NOW_GATES: &[(&str, &str)] = &[
+pub(super) const FLAGS_REPLACED_BY_GATES: &[(&str, &str)] = &[
     ("experimental-initial-corrupt-check", "InitialCorruptCheck"),
     ("experimental-compact-hash-check-enabled", "CompactHashCheck"),
     ("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
@@ -314,13 +314,13 @@ pub(super) const NOW_GATES: &[(&str, &str)] = &[
 
 /// Returns the flags of all supported versions.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
-    FLAGS.iter().chain(OLDER)
+    FLAGS.iter().chain(DROPPED_FLAGS)
 }
 
 /// Returns whether etcd 3.7 has dropped a flag. etcd 3.7 ignores the environment variable and the
 /// file key of such a flag, so an invalid value there is no reason to refuse the start.
-pub(super) fn is_older(flag: &Flag) -> bool {
-    OLDER.iter().any(|older| older.name == flag.name)
+pub(super) fn is_dropped_flag(flag: &Flag) -> bool {
+    DROPPED_FLAGS.iter().any(|older| older.name == flag.name)
 }
 
 /// Finds a flag by its name.
@@ -375,7 +375,7 @@ pub fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
 #[cfg(any(test, feature = "testing"))]
 pub fn gate_rows() -> Vec<[String; 3]> {
     let row = |Gate { name, stage }: &Gate| {
-        let default = if *stage == Stage::Beta { "on" } else { "off" };
+        let default = if *stage == GateStage::Beta { "on" } else { "off" };
         let effect = if GATES_WITHOUT_EFFECT.contains(name) { "none" } else { "as in etcd" };
         [format!("`{name}`"), default.to_owned(), effect.to_owned()]
     };
@@ -392,7 +392,7 @@ mod tests {
         assert_eq!(FLAGS.len(), 113);
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), 113 + OLDER.len());
+        assert_eq!(names.len(), 113 + DROPPED_FLAGS.len());
         let page = help();
         for name in names {
             let is_head = |line: &str| {

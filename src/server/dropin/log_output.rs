@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
-use crate::log::{self, Form, Output, Rotating, Rotation};
+use crate::log::{self, LineFormat, Output, RotatingFile, Rotation};
 
 /// The value of `--log-outputs` that selects systemd's journal.
 const JOURNAL: &str = "systemd/journal";
@@ -31,8 +31,8 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
         }
     };
     let form = match flags.text("log-format") {
-        "json" => Form::Etcd,
-        "console" => Form::EtcdConsole,
+        "json" => LineFormat::Etcd,
+        "console" => LineFormat::EtcdConsole,
         format => {
             let text = format!("unknown log format: {format}, supported values json, console");
             return Err(FlagError::new(text));
@@ -77,7 +77,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
 
 fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
     if let Some(rotation) = rotation {
-        let file = Rotating::open(path, rotation.clone())?;
+        let file = RotatingFile::open(path, rotation.clone())?;
         return Ok(Output::Rotating(Arc::new(Mutex::new(file))));
     }
     // As in etcd, the umask sets the file's mode: a log shipper may run as another user.

@@ -21,10 +21,10 @@ use kat_upkeep::replacement::is_empty_at;
 use kat_wire::api::{MemberList, Transport};
 use kat_wire::transport::Program;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The member list that a peer reports, and how that peer's cluster began.
-struct Listed {
+struct PeerCluster {
     list: MemberList,
     /// Whether the cluster was restored from a snapshot, which a member without data lacks.
     is_restored: bool,
@@ -36,7 +36,7 @@ struct Listed {
 /// Waits until a peer reports its member list, or all initial members are empty. If this member has
 /// lost its data, returns that list and this member's old ID; otherwise `None`. `founds` is the ID
 /// of the cluster that this member would bootstrap, or `None` if it joins.
-pub(super) async fn find(
+pub(super) async fn find_lost_member(
     transport: &Transport,
     repairs: &Repairer,
     name: &str,
@@ -44,22 +44,25 @@ pub(super) async fn find(
     founds: Option<ClusterId>,
 ) -> Result<Option<(MemberList, MemberId)>, Report> {
     let others: Vec<_> = members.iter().filter(|(other, _)| *other != name).collect();
-    let lost_id = |Listed { list, is_restored, .. }: &Listed| {
+    let lost_id = |PeerCluster { list, is_restored, .. }: &PeerCluster| {
         let own = list.members.iter().find(|it| is_lost(it, name, &members[name], *is_restored));
         own.map(|own| MemberId(own.id))
     };
     loop {
-        let lists = join_all(others.iter().map(|(_, urls)| listed(transport, urls, founds)));
+        let lists =
+            join_all(others.iter().map(|(_, urls)| query_peer_cluster(transport, urls, founds)));
         let empty = join_all(others.iter().map(|(_, urls)| is_empty_at(transport, urls)));
         let callers = transport.beacon().callers();
-        let of_callers = join_all(callers.chunks(1).map(|url| listed(transport, url, founds)));
+        let of_callers =
+            join_all(callers.chunks(1).map(|url| query_peer_cluster(transport, url, founds)));
         let (lists, empty, of_callers) = tokio::join!(lists, empty, of_callers);
         repairs.host().check_unchanged()?;
         let lists = others.iter().zip(lists).filter_map(|((name, _), it)| Some((*name, it?)));
         let of_callers = callers.iter().zip(of_callers).filter_map(|(url, it)| Some((url, it?)));
         // A connecting peer may be a leftover of a cluster that the operator has abandoned.
-        let is_own =
-            |it: &Listed| founds.is_none_or(|own| own == it.list.cluster) && lost_id(it).is_some();
+        let is_own = |it: &PeerCluster| {
+            founds.is_none_or(|own| own == it.list.cluster) && lost_id(it).is_some()
+        };
         let newest = lists.max_by_key(|(_, it)| it.list.applied).or_else(|| {
             of_callers.filter(|(_, it)| is_own(it)).max_by_key(|(_, it)| it.list.applied)
         });
@@ -67,7 +70,7 @@ pub(super) async fn find(
             if let Some(own) = lost_id(&newest) {
                 return Ok(Some((newest.list, own)));
             }
-            let is_added = added(&newest.list, &members[name]).is_some();
+            let is_added = unstarted_member_id(&newest.list, &members[name]).is_some();
             if !newest.is_foreign || is_added && founds == Some(newest.list.cluster) {
                 return Ok(None);
             }
@@ -92,7 +95,7 @@ pub(super) async fn find(
 }
 
 /// Returns the member that an operator has added for these peer URLs, if it has never started.
-pub(super) fn added(list: &MemberList, peer_urls: &[String]) -> Option<MemberId> {
+pub(super) fn unstarted_member_id(list: &MemberList, peer_urls: &[String]) -> Option<MemberId> {
     let unstarted =
         list.members.iter().filter(|it| it.name.is_empty() && it.client_ur_ls.is_empty());
     let mut own = unstarted.filter(|it| it.peer_ur_ls.iter().any(|url| peer_urls.contains(url)));
@@ -101,21 +104,21 @@ pub(super) fn added(list: &MemberList, peer_urls: &[String]) -> Option<MemberId>
 
 /// Queries the peer at `urls` for its member list. Returns `None` if the peer does not respond or
 /// has no list yet, like a new learner.
-async fn listed(
+async fn query_peer_cluster(
     transport: &Transport,
     urls: &[String],
     founds: Option<ClusterId>,
-) -> Option<Listed> {
+) -> Option<PeerCluster> {
     let answer = transport.members_and_program(urls).await.ok();
     let (list, program) = answer.filter(|(list, _)| !list.members.is_empty())?;
     // A member that joins, or enters the compatible phase, gets its log from the raft leader.
     let Some(founds) = founds.filter(|_| program == Program::Finished) else {
-        return Some(Listed { list, is_restored: false, is_foreign: false });
+        return Some(PeerCluster { list, is_restored: false, is_foreign: false });
     };
-    let origins = join_all(urls.iter().map(|url| transport.identify(url, ANSWER_WITHIN))).await;
+    let origins = join_all(urls.iter().map(|url| transport.identify(url, RESPONSE_TIMEOUT))).await;
     let history = origins.into_iter().flatten().next()?.history;
     let is_restored = history.is_some_and(|history| history.revision != 0);
-    Some(Listed { is_foreign: is_restored || list.cluster != founds, is_restored, list })
+    Some(PeerCluster { is_foreign: is_restored || list.cluster != founds, is_restored, list })
 }
 
 /// Returns whether a listed member is this member, and has served clients, is being replaced, or

@@ -8,7 +8,7 @@ use super::parse::{Flags, Note};
 use super::secrets::without_passwords;
 use super::settings::Settings;
 use crate::errors::Report;
-use crate::log::{self, FATAL, Form, Output};
+use crate::log::{self, FATAL, LineFormat, Output};
 use kat_wire::api::ETCD_VERSION;
 use kat_wire::api::Exclusion;
 
@@ -25,7 +25,7 @@ const DEPRECATED: &[(&str, &str)] = &[
 /// Logs why the flags are refused.
 pub fn log_refusal(error: &FlagError) {
     // This has no effect if `start_log` has already started the log.
-    log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
+    log::write_to(vec![Output::Stderr], LineFormat::Etcd, log::filter("info"));
     tracing::warn!(error = error.text, "failed to verify flags");
 }
 
@@ -69,7 +69,8 @@ pub(super) fn log_flags(settings: &Settings) {
     if flags.text("logger") == "capnslog" {
         tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
     }
-    let without_effect = [Effect::HasNone, Effect::Refused].map(|it| flags.changed(it)).concat();
+    let without_effect =
+        [Effect::HasNone, Effect::Refused].map(|it| flags.non_default_flags(it)).concat();
     if !without_effect.is_empty() {
         let flags = without_effect.join(",");
         tracing::warn!(flags, "accepted flags that have no effect here");

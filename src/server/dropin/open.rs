@@ -16,12 +16,12 @@ use crate::member::{
     Lock, MEMBER, Member, Origin, create, etcd_limits, member_exists, open_blocking, pin_existing,
     refuse_node, refuse_orphaned_wal, transport,
 };
-use crate::migration::{self, Plan};
-use kat_upkeep::{FIRST_PODS, Place, scale};
+use crate::migration::{self, TakeoverPlan};
+use kat_upkeep::{FIRST_PODS, MemberPath, scale};
 use kat_wire::api::{Listener, Tls, Transport};
 
 /// An opened member, with the lock of its data directory and its peer listeners.
-pub(super) struct Opened {
+pub(super) struct OpenedMember {
     pub(super) lock: Lock,
     pub(super) member: Member,
     pub(super) peers: Vec<Listener>,
@@ -34,7 +34,7 @@ pub(super) async fn open(
     settings: &Settings,
     repairs: &Repairs,
     sockets: Sockets<'_>,
-) -> Result<Opened, Report> {
+) -> Result<OpenedMember, Report> {
     let opened = Box::pin(prepare_and_open(settings, repairs, sockets)).await;
     opened.map_err(|why| if settings.pod.is_some() { pod::on_refused(repairs, why) } else { why })
 }
@@ -48,7 +48,7 @@ async fn prepare_and_open(
     settings: &Settings,
     repairs: &Repairs,
     sockets: Sockets<'_>,
-) -> Result<Opened, Report> {
+) -> Result<OpenedMember, Report> {
     let data_dir = &settings.data_dir;
     // A takeover is planned before the lock is taken.
     let _pins = pin_existing(&[data_dir, &data_dir.join(MEMBER)])?;
@@ -62,7 +62,7 @@ async fn prepare_and_open(
         transport.beacon().statefulset.get_or_init(|| pod.set.clone());
     }
     let needs_member =
-        || member_exists(data_dir) != Ok(true) || repairs.host().exists(Place::Removed);
+        || member_exists(data_dir) != Ok(true) || repairs.host().exists(MemberPath::Removed);
     let origin = match (bootstrap, &settings.pod) {
         (_, Some(pod)) if needs_member() => {
             let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
@@ -111,14 +111,14 @@ async fn prepare_and_open(
     }
     let open = move || open_member(&for_member.0, &for_member.1);
     let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
-    Ok(Opened { lock, member, peers, was_initialized })
+    Ok(OpenedMember { lock, member, peers, was_initialized })
 }
 
 /// Creates the member on disk, or takes over the data directory of stock etcd.
 fn write_member(
     settings: &Settings,
     origin: Option<Origin>,
-    takeover: Option<(Plan, bool)>,
+    takeover: Option<(TakeoverPlan, bool)>,
     was_initialized: bool,
 ) -> Result<(), Report> {
     let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(settings));
@@ -164,10 +164,11 @@ async fn plan_takeover(
     repairs: &Repairs,
     transport: &Transport,
     mut stand_by: impl FnMut() -> Result<(), Report>,
-) -> Result<Option<(Plan, bool)>, Report> {
+) -> Result<Option<(TakeoverPlan, bool)>, Report> {
     let (pod, settings) = (&settings.pod, settings.clone());
-    let read =
-        move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
+    let read = move || {
+        TakeoverPlan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api))
+    };
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
     while let Some(pod) = pod {
         // The volume may be left from a scale-down under etcd, if the migration finished without

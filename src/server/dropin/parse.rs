@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::file;
 use super::flag_error::FlagError;
 use super::flags::{
-    ALL_ALPHA, ALL_BETA, Effect, Flag, GATES, Gate, Kind, NOW_GATES, REMOVED, Stage, all, find,
-    is_older,
+    ALL_ALPHA, ALL_BETA, Effect, FLAGS_REPLACED_BY_GATES, Flag, GATES, Gate, GateStage,
+    IGNORED_OLD_FLAGS, Kind, all, find, is_dropped_flag,
 };
 use super::secrets::{REDACTED, loggable};
 use super::value::{boolean, check, normalized};
@@ -23,7 +23,7 @@ use crate::config::MemberSettings;
 use kat_proto::units::parse_duration;
 
 /// The prefix of the environment variables that set flags.
-const PREFIX: &str = "ETCD_";
+const VARIABLE_PREFIX: &str = "ETCD_";
 
 /// An environment variable that etcd's container images set, and that is not a flag.
 const IMAGE_VERSION: &str = "ETCD_VERSION";
@@ -88,7 +88,7 @@ impl Flags {
                 flags.wants_help = true;
                 return Ok(flags);
             }
-            flags.take(name, value, &mut rest)?;
+            flags.parse_argument(name, value, &mut rest)?;
         }
         Ok(flags)
     }
@@ -102,7 +102,8 @@ impl Flags {
         for name in MemberSettings::VARIABLES {
             self.variables.extend(environment.get(name).map(|it| (name.to_owned(), it.clone())));
         }
-        let misspelt = MemberSettings::misspelt(environment).into_iter().map(Note::Warning);
+        let misspelt =
+            MemberSettings::misspelling_warnings(environment).into_iter().map(Note::Warning);
         let path = match self.text("config-file") {
             "" => environment.get("ETCD_CONFIG_FILE").map_or("", String::as_str),
             path => path,
@@ -112,14 +113,14 @@ impl Flags {
             self.notes.extend(misspelt);
             return Ok(self);
         }
-        let file::Contents { given, warnings, unknown } = file::read(path)?;
+        let file::FileSettings { given, warnings, unknown } = file::read(path)?;
         let mut notes = vec![Note::Loaded(path.to_owned())];
         notes.extend(warnings.into_iter().map(|text| Note::Warning(format!("{path}: {text}"))));
         notes.extend(misspelt);
         notes.extend((!unknown.is_empty()).then_some(Note::UnknownKeys(unknown)));
         let arguments = self.given.keys().filter(|name| **name != "config-file");
         let is_setting = |name: &&String| {
-            name.starts_with(PREFIX)
+            name.starts_with(VARIABLE_PREFIX)
                 && ![IMAGE_VERSION, "ETCD_CONFIG_FILE"].contains(&name.as_str())
         };
         let variables = environment.keys().filter(is_setting).cloned();
@@ -131,7 +132,7 @@ impl Flags {
         Ok(Flags { given, notes, wants_help: false, is_file: true, variables: self.variables })
     }
 
-    fn take(
+    fn parse_argument(
         &mut self,
         name: &str,
         value: Option<&str>,
@@ -160,12 +161,12 @@ impl Flags {
     fn take_variables(&mut self, environment: &BTreeMap<String, String>) -> Result<(), FlagError> {
         let arguments: Vec<_> = self.given.keys().copied().collect();
         for (variable, value) in environment {
-            let Some(name) = variable.strip_prefix(PREFIX) else { continue };
+            let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
             let name = name.to_ascii_lowercase().replace('_', "-");
             if variable == IMAGE_VERSION || self.take_removed(&name, Some(value)) {
                 continue;
             }
-            let counts = |flag: &&Flag| !is_older(flag) || check(flag, value).is_ok();
+            let counts = |flag: &&Flag| !is_dropped_flag(flag) || check(flag, value).is_ok();
             let Some(flag) = self.find_current(&name).filter(counts) else {
                 // Container images keep passwords for their own scripts in `ETCD_*` variables.
                 let is_harmless = ["", "true", "false"].contains(&value.as_str());
@@ -192,11 +193,11 @@ impl Flags {
     /// Handles a flag that etcd 3.7 has removed or made a feature gate. Returns `false` for other
     /// names.
     fn take_removed(&mut self, name: &str, value: Option<&str>) -> bool {
-        if REMOVED.contains(&name) {
+        if IGNORED_OLD_FLAGS.contains(&name) {
             self.warn(format!("--{name} has no effect any more"));
             return true;
         }
-        let Some((_, gate)) = NOW_GATES.iter().find(|(old, _)| *old == name) else {
+        let Some((_, gate)) = FLAGS_REPLACED_BY_GATES.iter().find(|(old, _)| *old == name) else {
             return false;
         };
         let value = value.unwrap_or("true");
@@ -269,7 +270,7 @@ impl Flags {
 
     /// Returns whether a feature gate is on: by the gate's own setting, else by `AllAlpha` or
     /// `AllBeta`, else by default.
-    pub(super) fn is_open(&self, gate: &Gate) -> bool {
+    pub(super) fn is_gate_enabled(&self, gate: &Gate) -> bool {
         let gates = self.list("feature-gates");
         let last = |name: &str| {
             let value = |gate: &String| {
@@ -280,10 +281,10 @@ impl Flags {
         };
         let of_stage = match gate.stage {
             _ if [ALL_ALPHA, ALL_BETA].contains(&gate.name) => Some(false),
-            Stage::Alpha => last(ALL_ALPHA),
-            Stage::Beta => last(ALL_BETA),
+            GateStage::Alpha => last(ALL_ALPHA),
+            GateStage::Beta => last(ALL_BETA),
         };
-        last(gate.name).or(of_stage).unwrap_or(gate.stage == Stage::Beta)
+        last(gate.name).or(of_stage).unwrap_or(gate.stage == GateStage::Beta)
     }
 
     /// Returns whether the feature gate `name` is on.
@@ -295,11 +296,11 @@ impl Flags {
     pub(super) fn is_gate_given(&self, gate: &Gate) -> bool {
         let names_it = |given: &String| given.split('=').next().map(str::trim) == Some(gate.name);
         self.list("feature-gates").iter().any(names_it)
-            || self.is_open(gate) != (gate.stage == Stage::Beta)
+            || self.is_gate_enabled(gate) != (gate.stage == GateStage::Beta)
     }
 
     /// Returns the names of the flags that have the given `effect` and a non-default value.
-    pub(super) fn changed(&self, effect: Effect) -> Vec<&'static str> {
+    pub(super) fn non_default_flags(&self, effect: Effect) -> Vec<&'static str> {
         let is_changed =
             |flag: &&Flag| self.given.get(flag.name).is_some_and(|value| value != flag.default);
         let flags = all().filter(|flag| flag.effect == effect).filter(is_changed);
@@ -308,7 +309,7 @@ impl Flags {
 
     /// Returns all feature gates, each with whether it is on.
     pub(super) fn gates(&self) -> impl Iterator<Item = (&'static Gate, bool)> {
-        GATES.iter().map(|gate| (gate, self.is_open(gate)))
+        GATES.iter().map(|gate| (gate, self.is_gate_enabled(gate)))
     }
 }
 
@@ -392,8 +393,8 @@ mod tests {
     fn dropped_flags_take_their_values() {
         let flags =
             parse(&["--experimental-enable-v2v3", "/a", "--debug", "--proxy", "on"]).unwrap();
-        assert_eq!(flags.changed(Effect::HasNone), ["debug", "experimental-enable-v2v3"]);
-        assert_eq!(flags.changed(Effect::Refused), ["proxy"]);
+        assert_eq!(flags.non_default_flags(Effect::HasNone), ["debug", "experimental-enable-v2v3"]);
+        assert_eq!(flags.non_default_flags(Effect::Refused), ["proxy"]);
         let notes = |variable, value| with(&[], variable, value).unwrap().notes;
         let (invalid, secret) = (notes("ETCD_DEBUG", "yes"), notes("ETCD_DISCOVERY", "http://a/b"));
         assert_eq!(invalid, [Note::Unrecognized("ETCD_DEBUG=<redacted>".into())]);
@@ -411,14 +412,18 @@ mod tests {
             ("LeaseCheckpoint=false, LeaseCheckpoint = 1", (true, true)),
         ] {
             let flags = parse(&["--feature-gates", gates]).unwrap();
-            assert_eq!((flags.is_open(alpha), flags.is_open(beta)), expected, "{gates}");
+            assert_eq!(
+                (flags.is_gate_enabled(alpha), flags.is_gate_enabled(beta)),
+                expected,
+                "{gates}"
+            );
         }
     }
 
     #[test]
     fn a_flag_with_its_default_value_is_not_changed() {
         let flags = parse(&["--max-wals=5", "--max-snapshots=3", "--auto-tls=false"]).unwrap();
-        assert_eq!(flags.changed(Effect::HasNone), ["max-snapshots"]);
-        assert_eq!(flags.changed(Effect::Refused), [""; 0]);
+        assert_eq!(flags.non_default_flags(Effect::HasNone), ["max-snapshots"]);
+        assert_eq!(flags.non_default_flags(Effect::Refused), [""; 0]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::config::ROOT_PASSWORD_FILE;
+use crate::config::ROOT_PASSWORD_FILE_VARIABLE;
 use crate::errors::{Kind, Report};
 use crate::member::Member;
 use kat_core::store::unquoted;
@@ -24,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Returns the first line of the root password file, or `None` if `KAT_ROOT_PASSWORD_FILE` is
 /// unset.
 pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String>, Report> {
-    let path = variables.get(ROOT_PASSWORD_FILE).map(|path| unquoted(path));
+    let path = variables.get(ROOT_PASSWORD_FILE_VARIABLE).map(|path| unquoted(path));
     let Some(path) = path.filter(|path| !path.is_empty()) else { return Ok(None) };
     let text = small_file::read_text(path, PASSWORD_FILE_BYTES_MAX).map_err(|why| why.to_string());
     let password = text.and_then(|text| match text.lines().next().unwrap_or_default() {
@@ -34,13 +34,13 @@ pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String
     });
     password.map(Some).map_err(|why| {
         let what = format!("cannot read the root password from {path}: {why}");
-        Report::usage(what, format!("correct {ROOT_PASSWORD_FILE} or its file"))
+        Report::usage(what, format!("correct {ROOT_PASSWORD_FILE_VARIABLE} or its file"))
     })
 }
 
 /// Sets the new root password whenever the password file changes, as a Kubernetes Secret does under
 /// a running pod. Never returns.
-pub(super) async fn follow(
+pub(super) async fn watch_password_file(
     member: &Member,
     variables: &BTreeMap<String, String>,
     known: Option<String>,
@@ -54,7 +54,8 @@ pub(super) async fn follow(
             && password != known
         {
             tracing::info!(event = "root_password_changed", "the file has a new root password");
-            if let Err(Report { what, why, fix, .. }) = require(member, &password).await {
+            if let Err(Report { what, why, fix, .. }) = apply_root_password(member, &password).await
+            {
                 tracing::error!(why, hint = fix, "{what}");
             }
             known = password;
@@ -64,7 +65,7 @@ pub(super) async fn follow(
 
 /// Sets the root password and enables authentication. Does neither in the compatible phase of a
 /// migration, because older etcd releases cannot be members with authentication.
-pub(super) async fn require(member: &Member, password: &str) -> Result<(), Report> {
+pub(super) async fn apply_root_password(member: &Member, password: &str) -> Result<(), Report> {
     let reader = member.replica().reader();
     if password.trim() != password {
         tracing::warn!("the root password begins or ends with white space, which is a part of it");
@@ -101,7 +102,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let of_file = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
-            read(&[(ROOT_PASSWORD_FILE.into(), file.path().display().to_string())].into())
+            read(&[(ROOT_PASSWORD_FILE_VARIABLE.into(), file.path().display().to_string())].into())
         };
         for bytes in [&b"a b"[..], b"a b\n", b"\xef\xbb\xbfa b\r\nc", b"\xff\xfea\0 \0b\0\r\0\n\0"]
         {

@@ -18,10 +18,10 @@ const DAYS_OF_YEAR: i64 = 365;
 const SECONDS_OF_DAY: i64 = 24 * 3600;
 
 /// The paths of a certificate and of its key.
-pub(super) type Pair = (PathBuf, PathBuf);
+pub(super) type CertAndKeyPaths = (PathBuf, PathBuf);
 
 /// The hosts, lifetime and key usage of a self-signed certificate.
-pub(super) struct Purpose<'a> {
+pub(super) struct CertificateSpec<'a> {
     /// Names and addresses of the member.
     pub(super) hosts: Vec<&'a str>,
     /// The certificate's lifetime, in years.
@@ -31,7 +31,10 @@ pub(super) struct Purpose<'a> {
 }
 
 /// Finds the certificate in a directory, or makes one.
-pub(super) fn find_or_make(directory: &Path, purpose: &Purpose<'_>) -> Result<Pair, FlagError> {
+pub(super) fn find_or_make(
+    directory: &Path,
+    purpose: &CertificateSpec<'_>,
+) -> Result<CertAndKeyPaths, FlagError> {
     if purpose.years <= 0 {
         return Err(FlagError::new("--self-signed-cert-validity must be greater than 0"));
     }
@@ -49,7 +52,7 @@ pub(super) fn find_or_make(directory: &Path, purpose: &Purpose<'_>) -> Result<Pa
 }
 
 /// Makes a certificate and its key, both as PEM.
-fn make(purpose: &Purpose<'_>) -> Result<(String, String), FlagError> {
+fn make(purpose: &CertificateSpec<'_>) -> Result<(String, String), FlagError> {
     let cannot =
         |why: rcgen::Error| FlagError::new(format!("cannot generate x509 certificate: {why}"));
     let mut hosts: Vec<String> = purpose.hosts.iter().map(|&host| host.to_owned()).collect();
@@ -113,7 +116,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path().join("fixtures/client");
         let hosts = vec!["localhost", "127.0.0.1"];
-        let mut purpose = Purpose { hosts, years: 0, is_for_clients: false };
+        let mut purpose = CertificateSpec { hosts, years: 0, is_for_clients: false };
         assert!(
             find_or_make(&place, &purpose).is_err_and(|why| why.text.ends_with("greater than 0"))
         );

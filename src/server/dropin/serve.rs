@@ -8,29 +8,29 @@ use sd_notify::NotifyState;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::bootstrap::named_urls;
+use super::bootstrap::initial_cluster_urls;
 use super::listeners::{ClientListeners, bind_for_clients, log_ready};
 use super::messages::{log_end, log_failure, log_flags, log_removal};
-use super::open::{Opened, open, wal_dir};
+use super::open::{OpenedMember, open, wal_dir};
 use super::root_password;
 use super::settings::Settings;
 use crate::config::Repair;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    End, Lifecycle, Member, Routes, Upkeep, check_at_start, limit_memory, member_exists, quota,
-    status, watch_health,
+    Lifecycle, Member, Routes, StopReason, UpkeepSettings, check_at_start, limit_memory,
+    member_exists, quota, status, watch_health,
 };
 use crate::migration;
-use crate::process::{SecondSignal, Stop, notify, restart};
+use crate::process::{SecondSignal, StopSignal, notify, restart};
 use kat_core::replica::Identity;
 use kat_upkeep::old_cluster::is_called;
 use kat_upkeep::repair::Setup;
-use kat_upkeep::{Bootstrapped, FIRST_PODS, scale};
+use kat_upkeep::{BootstrapFacts, FIRST_PODS, scale};
 use kat_wire::api::Listener;
 
 /// How long a stopping leader waits for the raft leadership transfer.
-const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the store may take to flush when the process exits. Open requests have already had one
 /// second, and scripts kill a process that does not exit soon.
@@ -38,7 +38,7 @@ const FLUSH_WITHIN: Duration = Duration::from_millis(400);
 
 /// The way in which the drop-in's process must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ProcessExit {
     /// Terminate by the given signal, as etcd does.
     Signal(i32),
     /// Exit with code 0: the member was removed from its cluster.
@@ -48,23 +48,23 @@ pub enum Ended {
 }
 
 /// Runs the drop-in until a signal, a removal or a failure stops it, and returns how to exit.
-pub async fn serve(settings: Settings) -> Ended {
+pub async fn serve(settings: Settings) -> ProcessExit {
     match run(&settings).await {
         Ok(ended) => ended,
         Err(report) => {
             log_failure(&report);
-            Ended::Failed(if report.is(Kind::NO_ACCESS) { 1 } else { report.exit })
+            ProcessExit::Failed(if report.is(Kind::NO_ACCESS) { 1 } else { report.exit })
         }
     }
 }
 
-async fn run(settings: &Settings) -> Result<Ended, Report> {
+async fn run(settings: &Settings) -> Result<ProcessExit, Report> {
     log_flags(settings);
-    let stop = Stop::listen(SecondSignal::IsIgnored)?;
-    let on_stage = |stage: Stage<'_>| match stage {
-        Stage::Repairing(_) | Stage::Opened(_) | Stage::Closing => {}
-        Stage::Serving => notify(&[NotifyState::Ready]),
-        Stage::Stopping => notify(&[NotifyState::Stopping]),
+    let stop = StopSignal::listen(SecondSignal::IsIgnored)?;
+    let on_stage = |stage: MemberStage<'_>| match stage {
+        MemberStage::Repairing(_) | MemberStage::Opened(_) | MemberStage::Closing => {}
+        MemberStage::Serving => notify(&[NotifyState::Ready]),
+        MemberStage::Stopping => notify(&[NotifyState::Stopping]),
     };
     let repairs = repairs(settings, true);
     let was_removed = run_member(settings, &repairs, &stop.token, FLUSH_WITHIN, on_stage).await;
@@ -74,7 +74,7 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
         }
         restart();
     }
-    Ok(if was_removed? { Ended::Removed } else { last_signal(&stop) })
+    Ok(if was_removed? { ProcessExit::Removed } else { last_signal(&stop) })
 }
 
 /// Creates the automatic repair state for one run of a member, from its settings.
@@ -85,8 +85,8 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
     let names_members = settings.flags.is_given("initial-cluster") || settings.pod.is_some();
     let (setting, named_urls) = match &settings.pod {
         Some(pod) => (Repair::Replace, pod.set.other_urls(FIRST_PODS)),
-        None if is_forced => (Repair::Off, named_urls(&settings.flags)),
-        None => (settings.upkeep.settings.repair, named_urls(&settings.flags)),
+        None if is_forced => (Repair::Off, initial_cluster_urls(&settings.flags)),
+        None => (settings.upkeep.settings.repair, initial_cluster_urls(&settings.flags)),
     };
     let setup = Setup {
         setting,
@@ -94,7 +94,7 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
         peer_urls: settings.urls.advertise_peers.clone(),
         named_urls: if names_members { named_urls } else { Vec::new() },
         is_forced,
-        bootstrapped: Bootstrapped {
+        bootstrapped: BootstrapFacts {
             is_first_start: member_exists(&settings.data_dir) == Ok(false),
             has_token: settings.flags.text("initial-cluster-token") != "etcd-cluster",
         },
@@ -104,7 +104,7 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
 }
 
 /// A stage in the life of a member, which `run_member` reports to its caller.
-pub(crate) enum Stage<'a> {
+pub(crate) enum MemberStage<'a> {
     /// The ports are bound, and the member is repaired before it opens. The field has the cluster
     /// and member IDs, if they are known.
     Repairing(Option<Identity>),
@@ -126,7 +126,7 @@ pub(crate) async fn run_member(
     repairs: &Repairs,
     stop: &CancellationToken,
     flush_within: Duration,
-    mut on_stage: impl FnMut(Stage<'_>),
+    mut on_stage: impl FnMut(MemberStage<'_>),
 ) -> Result<bool, Report> {
     limit_memory(settings.upkeep.settings.memory_limit);
     let password = root_password::read(&settings.flags.variables)?;
@@ -137,10 +137,10 @@ pub(crate) async fn run_member(
     }
     let sockets = Sockets { clients: &clients, peers: &[], metrics: &metrics };
     let repairing = async {
-        on_stage(Stage::Repairing(repairs.closed().await));
+        on_stage(MemberStage::Repairing(repairs.closed().await));
         stop.cancelled().await;
     };
-    let Opened { lock, member, peers, was_initialized } = tokio::select! {
+    let OpenedMember { lock, member, peers, was_initialized } = tokio::select! {
         opened = Box::pin(open(settings, repairs, sockets)) => opened?,
         () = repairing => return Ok(false),
         () = stop.cancelled() => return Ok(false),
@@ -152,29 +152,29 @@ pub(crate) async fn run_member(
         member.connect();
     }
     let is_forced = settings.replica.force_new_cluster && was_initialized;
-    let upkeep = Upkeep { is_forced, ..settings.upkeep.clone() };
+    let upkeep = UpkeepSettings { is_forced, ..settings.upkeep.clone() };
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
     spawn_tasks(settings, &lifecycle);
-    on_stage(Stage::Opened(member));
+    on_stage(MemberStage::Opened(member));
     let serve = async {
         serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
-        on_stage(Stage::Serving);
+        on_stage(MemberStage::Serving);
         Ok::<Infallible, _>(
-            root_password::follow(member, &settings.flags.variables, password).await,
+            root_password::watch_password_file(member, &settings.flags.variables, password).await,
         )
     };
     let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
     let outcome = tokio::select! {
         biased;
         end = lifecycle.ended() => match end {
-            End::Failed(report) => Err(report),
-            End::Removed => {
+            StopReason::Failed(report) => Err(report),
+            StopReason::Removed => {
                 log_removal();
                 Ok(true)
             }
-            End::Excluded(why) => {
+            StopReason::Excluded(why) => {
                 let report = Kind::EXCLUDED.report("other members refuse this one", why.fix());
                 Err(report.because(why.reason()))
             }
@@ -185,7 +185,7 @@ pub(crate) async fn run_member(
         () = stop.cancelled().then(|()| lifecycle.await_stop()) => Ok(false),
     };
     let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
-    on_stage(if is_repaired { Stage::Closing } else { Stage::Stopping });
+    on_stage(if is_repaired { MemberStage::Closing } else { MemberStage::Stopping });
     close(settings, lifecycle, flush_within).await;
     outcome
 }
@@ -196,19 +196,19 @@ fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     let (replica, transport) = (lifecycle.member.replica(), lifecycle.member.peers().clone());
     lifecycle.spawn(watch_health(replica.clone()));
     if settings.pod.is_some() && settings.flags.number("quota-backend-bytes") == 0 {
-        lifecycle.spawn(quota::follow_volume(replica.clone(), settings.data_dir.clone()));
+        lifecycle.spawn(quota::fit_quota_to_volume(replica.clone(), settings.data_dir.clone()));
     }
     if let Some(wal_dir) = wal_dir(settings) {
         let observer = lifecycle.member.observer();
         observer.add_set_aside(&wal_dir.join("*.imported"), status::UNTIL_FINISHED);
     }
-    let urls = named_urls(&settings.flags);
+    let urls = initial_cluster_urls(&settings.flags);
     lifecycle.spawn(async move { transport.await_store(&urls).await });
 }
 
 async fn close(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {
     log_end(settings, "closing etcd server");
-    if !lifecycle.hand_over(HAND_OVER_WITHIN).await {
+    if !lifecycle.hand_over(LEADER_TRANSFER_TIMEOUT).await {
         tracing::warn!("raft leadership transfer timed out");
     }
     lifecycle.stop_serving().await;
@@ -253,7 +253,7 @@ async fn serve_clients(
         return std::future::pending().await;
     }
     if let Some(password) = password {
-        root_password::require(member, &password).await?;
+        root_password::apply_root_password(member, &password).await?;
     }
     maybe_defragment(settings, member).await;
     log_published(settings, member);
@@ -283,8 +283,8 @@ async fn maybe_defragment(settings: &Settings, member: &Member) {
     );
 }
 
-fn last_signal(stop: &Stop) -> Ended {
-    Ended::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
+fn last_signal(stop: &StopSignal) -> ProcessExit {
+    ProcessExit::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
 }
 
 fn log_published(settings: &Settings, member: &Member) {

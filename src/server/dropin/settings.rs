@@ -6,22 +6,26 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::advertise::{advertised, await_names, check_hosts};
+use super::advertise::{advertised_urls, await_names, check_hosts};
 use super::bootstrap::Bootstrap;
 use super::flag_error::FlagError;
-use super::flags::{Effect, Stage};
+use super::flags::{Effect, GateStage};
 use super::parse::Flags;
 use super::pod::variables::Pod;
 use super::tls::TlsSettings;
 use super::tokens;
 use super::url::{ListenUrl, urls};
 use crate::config::MemberSettings;
-use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
+use crate::member::{
+    CheckIntervals, HistoryRetention, UpkeepSettings, lease_ttl_min, member_exists,
+};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::units::parse_duration;
-use kat_wire::api::{self, Access, Feature, Names, TokenKind, Web, request_timeout};
+use kat_wire::api::{
+    self, AllowList, BrowserAccess, Feature, HttpOptions, TokenKind, request_timeout,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -43,7 +47,7 @@ pub struct Settings {
     pub(super) local_address: Option<IpAddr>,
     pub(super) replica: replica::Options,
     pub(super) api: api::Options,
-    pub(super) upkeep: Upkeep,
+    pub(super) upkeep: UpkeepSettings,
     /// Whether the store's hash is compared with the peers' before the member connects to them (the
     /// feature gate `InitialCorruptCheck`).
     pub(super) checks_at_start: bool,
@@ -104,9 +108,9 @@ impl Settings {
             tls,
             local_address: local_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
-            upkeep: Upkeep {
+            upkeep: UpkeepSettings {
                 checks: checks(flags),
-                ..Upkeep::new(history(flags, has_data)?, &data_dir, settings)
+                ..UpkeepSettings::new(history(flags, has_data)?, &data_dir, settings)
             },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
@@ -121,7 +125,7 @@ impl Settings {
     }
 
     /// Replaces the `MemberSettings`, which no etcd flag sets.
-    pub(crate) fn with(mut self, settings: MemberSettings) -> Settings {
+    pub(crate) fn with_member_settings(mut self, settings: MemberSettings) -> Settings {
         self.upkeep.settings = settings;
         self
     }
@@ -143,8 +147,16 @@ impl Urls {
             listen_http: listen("listen-client-http-urls")?,
             listen_peers: listen("listen-peer-urls")?,
             listen_metrics: listen("listen-metrics-urls")?,
-            advertise_clients: advertised(flags, "advertise-client-urls", "listen-client-urls"),
-            advertise_peers: advertised(flags, "initial-advertise-peer-urls", "listen-peer-urls"),
+            advertise_clients: advertised_urls(
+                flags,
+                "advertise-client-urls",
+                "listen-client-urls",
+            ),
+            advertise_peers: advertised_urls(
+                flags,
+                "initial-advertise-peer-urls",
+                "listen-peer-urls",
+            ),
         })
     }
 }
@@ -159,7 +171,9 @@ fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
             false => FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}")),
         });
     }
-    let Some(name) = flags.changed(Effect::Refused).into_iter().next() else { return Ok(()) };
+    let Some(name) = flags.non_default_flags(Effect::Refused).into_iter().next() else {
+        return Ok(());
+    };
     let instead = match name {
         "proxy" => "`etcd gateway` or `etcd grpc-proxy`",
         _ => "--initial-cluster, --discovery-srv or --discovery-endpoints",
@@ -183,7 +197,7 @@ fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
 
 /// Returns the history that automatic compaction keeps. A number without a unit counts hours in
 /// periodic mode, and revisions in revision mode.
-fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
+fn history(flags: &Flags, has_data: bool) -> Result<HistoryRetention, FlagError> {
     let mode = flags.text("auto-compaction-mode");
     let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
     let value = value.unwrap_or("0");
@@ -191,12 +205,12 @@ fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
     let period = number.map(|hours| HOUR * hours).or_else(|| parse_duration(value));
     match (mode, number, period) {
         ("periodic" | "revision", Some(0), _) | ("periodic", _, Some(Duration::ZERO)) => {
-            Ok(History::All)
+            Ok(HistoryRetention::All)
         }
         // etcd 3.4 and 3.5 accept an empty mode, and never compact with it.
-        ("", Some(_), _) if has_data => Ok(History::All),
-        ("periodic", _, Some(period)) => Ok(History::Period(period)),
-        ("revision", Some(count), _) => Ok(History::Revisions(count.into())),
+        ("", Some(_), _) if has_data => Ok(HistoryRetention::All),
+        ("periodic", _, Some(period)) => Ok(HistoryRetention::Period(period)),
+        ("revision", Some(count), _) => Ok(HistoryRetention::Revisions(count.into())),
         ("periodic" | "revision", ..) => {
             Err(FlagError::new(format!("invalid value {value:?} for --auto-compaction-retention")))
         }
@@ -205,9 +219,9 @@ fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
 }
 
 /// Returns the intervals of the periodic corruption checks, which compare the members' hashes.
-fn checks(flags: &Flags) -> Checks {
+fn checks(flags: &Flags) -> CheckIntervals {
     let every = |flag: &str| Some(flags.duration(flag)).filter(|every| !every.is_zero());
-    Checks {
+    CheckIntervals {
         stores: every("corrupt-check-time"),
         compactions: every("compact-hash-check-time")
             .filter(|_| flags.is_gate_on("CompactHashCheck")),
@@ -302,10 +316,10 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
         slow_after: if slow_after.is_zero() { defaults.slow_after } else { slow_after },
         is_extensive: flags.text("metrics") == "extensive",
         features: features(flags),
-        web: Web {
-            access: Access::Listed {
-                hosts: Names::of_flag(flags.list("host-whitelist")),
-                origins: Names::of_flag(flags.list("cors")),
+        web: HttpOptions {
+            access: BrowserAccess::Listed {
+                hosts: AllowList::of_flag(flags.list("host-whitelist")),
+                origins: AllowList::of_flag(flags.list("cors")),
             },
             has_gateway: flags.is_on("enable-grpc-gateway"),
         },
@@ -314,9 +328,9 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
 
 /// Returns the state of all feature gates, for the metrics.
 fn features(flags: &Flags) -> Vec<Feature> {
-    let stage = |stage: Stage| match stage {
-        Stage::Alpha => "ALPHA",
-        Stage::Beta => "BETA",
+    let stage = |stage: GateStage| match stage {
+        GateStage::Alpha => "ALPHA",
+        GateStage::Beta => "BETA",
     };
     let gates = flags.gates();
     gates
@@ -431,7 +445,7 @@ mod tests {
         let zeros = zeros.unwrap();
         assert_eq!(zeros.replica.store.compaction_rows, 1000);
         assert_eq!(zeros.api.progress_every, Duration::from_secs(600));
-        assert_eq!(zeros.upkeep.history, History::All);
+        assert_eq!(zeros.upkeep.history, HistoryRetention::All);
     }
 
     #[test]
@@ -447,15 +461,15 @@ mod tests {
 
     #[test]
     fn history_is_kept_for_hours_a_time_or_revisions() {
-        let check = |arguments: &[&str], history: History| {
+        let check = |arguments: &[&str], history: HistoryRetention| {
             assert_eq!(settings(arguments).unwrap().upkeep.history, history, "{arguments:?}");
         };
         let (mode, keep) = ("--auto-compaction-mode=revision", "--auto-compaction-retention");
-        check(&[], History::All);
-        check(&[keep, "2"], History::Period(2 * HOUR));
-        check(&[keep, "90m"], History::Period(HOUR * 3 / 2));
-        check(&[keep, "0s"], History::All);
-        check(&[mode, keep, "1000"], History::Revisions(1000));
+        check(&[], HistoryRetention::All);
+        check(&[keep, "2"], HistoryRetention::Period(2 * HOUR));
+        check(&[keep, "90m"], HistoryRetention::Period(HOUR * 3 / 2));
+        check(&[keep, "0s"], HistoryRetention::All);
+        check(&[mode, keep, "1000"], HistoryRetention::Revisions(1000));
         assert!(refused(&[keep, "-1"]).starts_with("invalid value \"-1\""));
         assert!(refused(&[mode, keep, "5m"]).starts_with("invalid value \"5m\""));
         assert!(

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use super::flag_error::FlagError;
 
 /// The listen backlog: connections that may wait to be accepted. The kernel may lower it.
-const WAITING_MAX: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Normalizes an address, so that all addresses of the same socket are equal.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
@@ -43,7 +43,7 @@ fn bind(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
         socket.set_reuseport(true)?;
     }
     socket.bind(address)?;
-    socket.listen(WAITING_MAX)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Listens on `host:port`. An empty host means all addresses, and a name its first IPv4 address

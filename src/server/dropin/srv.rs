@@ -1,4 +1,4 @@
-//! [`Srv`]: a member without data finds the members of its cluster in DNS SRV records.
+//! [`SrvDiscovery`]: a member without data finds the members of its cluster in DNS SRV records.
 //!
 //! The records take the place of `--initial-cluster`. A record is this member's if it has the
 //! address and the port of an advertised peer URL. The other members get numbers as names, until
@@ -7,7 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::dns::Domain;
+use super::dns::SrvDomain;
 use super::flag_error::FlagError;
 use super::flags::find;
 use super::parse::Flags;
@@ -17,22 +17,22 @@ use kat_proto::endpoint::{Endpoint, Socket};
 
 /// The settings of DNS discovery: the SRV domain, and this member's name and peer URLs.
 #[derive(Clone, Debug)]
-pub(super) struct Srv {
-    domain: Domain,
+pub(super) struct SrvDiscovery {
+    domain: SrvDomain,
     name: String,
     advertised: Vec<String>,
     is_joining: bool,
 }
 
 /// A peer URL, and the resolved address by which it is compared.
-type Resolved = (Endpoint, SocketAddr);
+type ResolvedUrl = (Endpoint, SocketAddr);
 
-impl Srv {
+impl SrvDiscovery {
     /// Reads the DNS discovery flags. Returns `None` if `--discovery-srv` is empty.
     pub(super) fn from_flags(
         flags: &Flags,
         advertised: &[String],
-    ) -> Result<Option<Srv>, FlagError> {
+    ) -> Result<Option<SrvDiscovery>, FlagError> {
         let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
         let initial = flags.text("initial-cluster");
         // In a configuration file, the default of `initial-cluster` counts as no value.
@@ -52,8 +52,8 @@ impl Srv {
                  \"discovery-endpoints\" or \"discovery-srv\"",
             ));
         }
-        Ok(Some(Srv {
-            domain: Domain { name: name.to_owned(), suffix: suffix.to_owned() },
+        Ok(Some(SrvDiscovery {
+            domain: SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() },
             name: flags.text("name").to_owned(),
             advertised: advertised.to_vec(),
             is_joining: flags.text("initial-cluster-state") == "existing",
@@ -63,7 +63,8 @@ impl Srv {
     /// Looks up the cluster's members in the SRV records.
     pub(super) async fn members(&self) -> Result<NamedMembers, Report> {
         self.look_up().await.map_err(|why| {
-            let [secure, plain] = [true, false].map(|it| self.domain.query("etcd-server", it));
+            let [secure, plain] =
+                [true, false].map(|it| self.domain.service_name("etcd-server", it));
             let fix = format!(
                 "publish an SRV record for each peer URL of each member, as {secure} for https \
                  and {plain} for http, and check --initial-advertise-peer-urls"
@@ -88,7 +89,7 @@ impl Srv {
                 Err(error) => tracing::warn!(url, %error, "failed to resolve during SRV discovery"),
             }
         }
-        let members = self.named(&own, &found)?;
+        let members = self.assign_names(&own, &found)?;
         for (name, urls) in &members {
             for url in urls {
                 let node = format!("{name}={url}");
@@ -100,7 +101,11 @@ impl Srv {
 
     /// Assigns the records' URLs to member names: this member's name, or a number. As in etcd, URLs
     /// with and without TLS are numbered separately, because a member may have one of each.
-    fn named(&self, own: &[Resolved], found: &[Resolved]) -> Result<NamedMembers, String> {
+    fn assign_names(
+        &self,
+        own: &[ResolvedUrl],
+        found: &[ResolvedUrl],
+    ) -> Result<NamedMembers, String> {
         let mut members = NamedMembers::new();
         let mut missing = format!("cannot find local etcd member {:?} in SRV records", self.name);
         for is_secure in [true, false] {
@@ -137,7 +142,7 @@ impl Srv {
 }
 
 /// Resolves a URL's host to its first IPv4 address, or else to its first address.
-async fn resolve(url: Endpoint) -> io::Result<Resolved> {
+async fn resolve(url: Endpoint) -> io::Result<ResolvedUrl> {
     let Socket::Tcp(host, port) = &url.socket else {
         return Err(io::Error::other("a unix socket has no SRV record"));
     };
@@ -151,9 +156,9 @@ async fn resolve(url: Endpoint) -> io::Result<Resolved> {
 mod tests {
     use super::*;
 
-    fn srv(arguments: &[&str]) -> Result<Option<Srv>, FlagError> {
+    fn srv(arguments: &[&str]) -> Result<Option<SrvDiscovery>, FlagError> {
         let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
-        Srv::from_flags(&Flags::parse(&owned)?, &[])
+        SrvDiscovery::from_flags(&Flags::parse(&owned)?, &[])
     }
 
     /// Names the members for the one that advertises `http://own:1`. The port is the address.
@@ -164,7 +169,7 @@ mod tests {
         };
         let srv = srv(&["--discovery-srv=a.test", "--name", name]).unwrap().unwrap();
         let found: Vec<_> = found.iter().map(resolved).collect();
-        srv.named(&[resolved(&"http://own:1")], &found).map(|members| format!("{members:?}"))
+        srv.assign_names(&[resolved(&"http://own:1")], &found).map(|members| format!("{members:?}"))
     }
 
     #[test]

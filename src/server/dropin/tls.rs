@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
-use super::self_signed::{self, Pair, Purpose};
+use super::self_signed::{self, CertAndKeyPaths, CertificateSpec};
 use super::url::ListenUrl;
 use crate::errors::{Kind, Report};
 use crate::member::SELF_SIGNED;
@@ -61,7 +61,7 @@ impl TlsSettings {
                 client_cert_auth: flags.is_on(&flag("client-cert-auth")),
                 crl_file: file(&format!("{name}-crl-file")).map(Into::into),
                 allowed_names: Vec::new(),
-                allowed_hosts: allowed(flags, &format!("{name}-cert-allowed-hostname")),
+                allowed_hosts: parse_allowed_names(flags, &format!("{name}-cert-allowed-hostname")),
                 trusts_all: false,
                 checks_address: false,
                 oldest,
@@ -75,7 +75,7 @@ impl TlsSettings {
         };
         let client = side("client", "", "rejected connection on client endpoint");
         let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
-        peer.options.allowed_names = allowed(flags, "peer-cert-allowed-cn");
+        peer.options.allowed_names = parse_allowed_names(flags, "peer-cert-allowed-cn");
         peer.options.checks_address = !flags.is_on("peer-skip-client-san-verification");
         if !peer.options.allowed_names.is_empty() && !peer.options.allowed_hosts.is_empty() {
             let text = "--peer-cert-allowed-cn and --peer-cert-allowed-hostname are mutually \
@@ -204,8 +204,12 @@ impl TlsSide {
     }
 
     /// Makes a certificate for the hosts of all URLs, unless an earlier start has made it.
-    fn make_certificate(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Pair, Report> {
-        let purpose = Purpose {
+    fn make_certificate(
+        &self,
+        data_dir: &Path,
+        urls: &[ListenUrl],
+    ) -> Result<CertAndKeyPaths, Report> {
+        let purpose = CertificateSpec {
             hosts: urls.iter().filter_map(|url| url.endpoint.host()).collect(),
             years: self.years,
             is_for_clients: self.name == "peer",
@@ -221,7 +225,7 @@ impl TlsSide {
 
 /// Returns the names listed in `flag`, of which a certificate must have one. An empty value is a
 /// list with one empty name, which no host has: then no client is allowed.
-fn allowed(flags: &Flags, flag: &str) -> Vec<String> {
+fn parse_allowed_names(flags: &Flags, flag: &str) -> Vec<String> {
     match flags.is_given(flag) {
         true => flags.text(flag).split(',').map(str::to_owned).collect(),
         false => Vec::new(),

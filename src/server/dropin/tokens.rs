@@ -12,12 +12,12 @@ use kat_proto::units::parse_duration;
 use kat_wire::api::{BadKeys, Jwt, TokenKind};
 
 /// The default TTL of a JWT.
-const SIGNED_TTL: &str = "5m";
+const JWT_TTL_DEFAULT: &str = "5m";
 /// The default TTL of a simple token, in seconds.
-const SIMPLE_TTL: u64 = 300;
+const SIMPLE_TTL_SECONDS: u64 = 300;
 
 /// The known options of `--auth-token=jwt`.
-const OPTIONS: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
+const JWT_OPTIONS: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
 
 /// Parses `--auth-token`, and returns the token type and a warning to log, if any.
 pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagError> {
@@ -33,13 +33,13 @@ pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagErr
     match kind {
         "simple" => {
             let seconds = flags.number("auth-token-ttl").unsigned_abs();
-            let ttl = Duration::from_secs(if seconds == 0 { SIMPLE_TTL } else { seconds });
+            let ttl = Duration::from_secs(if seconds == 0 { SIMPLE_TTL_SECONDS } else { seconds });
             // Test harnesses that hide lines below `warn` wait for this warning.
             let warning = "simple token is not cryptographically signed".to_owned();
             Ok((TokenKind::Simple(ttl), Some(warning)))
         }
         "jwt" => {
-            let unknown = options.keys().filter(|name| !OPTIONS.contains(name));
+            let unknown = options.keys().filter(|name| !JWT_OPTIONS.contains(name));
             let unknown = unknown.copied().collect::<Vec<_>>().join(",");
             let warning = (!unknown.is_empty()).then(|| format!("unknown JWT options: {unknown}"));
             Ok((TokenKind::Signed(Arc::new(jwt(&options)?)), warning))
@@ -51,7 +51,7 @@ pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagErr
 
 fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
-    let ttl = option("ttl").unwrap_or(SIGNED_TTL);
+    let ttl = option("ttl").unwrap_or(JWT_TTL_DEFAULT);
     let ttl =
         parse_duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
     let method = option("sign-method").unwrap_or_default();

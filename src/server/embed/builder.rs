@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::closing::Claim;
+use super::closing::DataDirClaim;
 use super::server::Server;
-use super::settings::{Archive, Given};
-use crate::config::{Repair, STATEFULSET};
+use super::settings::{Archive, UncheckedSettings};
+use crate::config::{Repair, STATEFULSET_VARIABLE};
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
 
@@ -28,7 +28,7 @@ pub struct Builder {
     flags: BTreeMap<String, String>,
     /// The first path that is not UTF-8, which no flag can hold. `start` reports it as an error.
     invalid_path: Option<PathBuf>,
-    given: Given,
+    given: UncheckedSettings,
     stateful_set: Option<String>,
 }
 
@@ -58,7 +58,7 @@ impl Builder {
         let builder = Builder {
             flags: BTreeMap::new(),
             invalid_path: None,
-            given: Given::default(),
+            given: UncheckedSettings::default(),
             stateful_set: None,
         };
         builder.etcd_flag("name", name).path("data-dir", data_dir)
@@ -190,7 +190,7 @@ impl Builder {
     pub async fn start(self) -> Result<Server, Failure> {
         let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
         let settings = self.settings()?;
-        Server::start(settings, Claim::take(&data_dir).await?).await
+        Server::start(settings, DataDirClaim::take(&data_dir).await?).await
     }
 
     fn tls(self, prefix: &str, Tls { cert_file, key_file, ca_file }: Tls) -> Builder {
@@ -232,10 +232,12 @@ impl Builder {
         let arguments: Vec<_> =
             self.flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
         let settings = Flags::parse(&arguments).and_then(|mut flags| {
-            flags.variables.extend(self.stateful_set.map(|name| (STATEFULSET.to_owned(), name)));
+            flags
+                .variables
+                .extend(self.stateful_set.map(|name| (STATEFULSET_VARIABLE.to_owned(), name)));
             Settings::from_flags(&flags)
         });
-        Ok(settings.map_err(|why| invalid(why.text))?.with(self.given.check()?))
+        Ok(settings.map_err(|why| invalid(why.text))?.with_member_settings(self.given.check()?))
     }
 }
 

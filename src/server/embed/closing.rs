@@ -28,11 +28,11 @@ const STOP_WITHIN: Duration = Duration::from_secs(20);
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-static CLAIMS: Mutex<Vec<Weak<Claim>>> = Mutex::new(Vec::new());
+static CLAIMS: Mutex<Vec<Weak<DataDirClaim>>> = Mutex::new(Vec::new());
 
 /// A reservation of a data directory by an embedded member of this process. The member's task holds
 /// the reservation.
-pub(super) struct Claim {
+pub(super) struct DataDirClaim {
     data_dir: PathBuf,
     /// Cancelled when the host program has dropped or stopped the member's handle.
     pub(super) dropped: CancellationToken,
@@ -42,10 +42,10 @@ pub(super) struct Claim {
     pub(super) scope: Scope,
 }
 
-impl Claim {
+impl DataDirClaim {
     /// Reserves a data directory. First stops any dropped member that still uses the directory, and
     /// waits until its storage engines are closed.
-    pub(super) async fn take(data_dir: &Path) -> Result<Arc<Claim>, Report> {
+    pub(super) async fn take(data_dir: &Path) -> Result<Arc<DataDirClaim>, Report> {
         let real = data_dir.canonicalize().ok();
         let has_left = || {
             let claims = Vec::from_iter(CLAIMS.lock().iter().filter_map(Weak::upgrade));
@@ -61,7 +61,7 @@ impl Claim {
         }
         let (stop, scope) = (CancellationToken::new(), Scope::default());
         let dropped = stop.child_token();
-        let claim = Arc::new(Claim { data_dir: data_dir.to_owned(), dropped, stop, scope });
+        let claim = Arc::new(DataDirClaim { data_dir: data_dir.to_owned(), dropped, stop, scope });
         let mut claims = CLAIMS.lock();
         claims.retain(|it| it.strong_count() > 0);
         claims.push(Arc::downgrade(&claim));

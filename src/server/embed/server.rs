@@ -10,14 +10,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use super::builder::Builder;
-use super::closing::{Claim, close, task_ended};
-use crate::dropin::{Settings, Stage, repairs, run_member};
+use super::closing::{DataDirClaim, close, task_ended};
+use crate::dropin::{MemberStage, Settings, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
 use kat_core::tasks::boxed;
 use kat_state::{EtcdClient, EtcdStore, Scope, client};
-use kat_upkeep::Place;
+use kat_upkeep::MemberPath;
 use kat_wire::api::HostLink;
 
 /// A running embedded member. Dropping it stops the member in the background; [`Server::stop`]
@@ -32,7 +32,7 @@ pub struct Server {
 }
 
 /// The channels from the member's task to its [`Server`] handle.
-struct Outlets {
+struct TaskChannels {
     link: HostLink,
     ids: watch::Sender<Option<Identity>>,
     phases: watch::Sender<Phase>,
@@ -52,10 +52,13 @@ impl Server {
         Builder::new(name.into(), data_dir.as_ref())
     }
 
-    pub(super) async fn start(settings: Settings, claim: Arc<Claim>) -> Result<Server, Failure> {
+    pub(super) async fn start(
+        settings: Settings,
+        claim: Arc<DataDirClaim>,
+    ) -> Result<Server, Failure> {
         let (phases, phase) = watch::channel(Phase::Starting);
         let (ids, mut identity) = watch::channel(None);
-        let outlets = Outlets { link: HostLink::default(), ids, phases };
+        let outlets = TaskChannels { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
         // The drop guard also stops a member whose start is cancelled.
         let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
@@ -141,7 +144,7 @@ async fn outcome(mut phase: watch::Receiver<Phase>) -> Result<(), Report> {
 async fn supervise(
     settings: &Settings,
     stop: &CancellationToken,
-    outlets: &Outlets,
+    outlets: &TaskChannels,
 ) -> Result<(), Report> {
     loop {
         match Box::pin(run(settings, stop, outlets)).await {
@@ -155,20 +158,20 @@ async fn supervise(
 async fn run(
     settings: &Settings,
     stop: &CancellationToken,
-    outlets: &Outlets,
+    outlets: &TaskChannels,
 ) -> Result<(), Report> {
-    let (Outlets { link, ids, phases }, mut replica) = (outlets, None);
-    let on_stage = |stage: Stage<'_>| match stage {
-        Stage::Repairing(None) => {}
-        Stage::Repairing(identity) => ids.send_modify(|ids| *ids = identity),
-        Stage::Opened(member) => {
+    let (TaskChannels { link, ids, phases }, mut replica) = (outlets, None);
+    let on_stage = |stage: MemberStage<'_>| match stage {
+        MemberStage::Repairing(None) => {}
+        MemberStage::Repairing(identity) => ids.send_modify(|ids| *ids = identity),
+        MemberStage::Opened(member) => {
             link.connect(member.api());
             ids.send_modify(|ids| *ids = Some(member.replica().identity()));
             replica = Some(member.replica().clone());
         }
-        Stage::Serving => drop(phases.send_replace(Phase::Serving)),
-        Stage::Stopping => link.disconnect(),
-        Stage::Closing => {
+        MemberStage::Serving => drop(phases.send_replace(Phase::Serving)),
+        MemberStage::Stopping => link.disconnect(),
+        MemberStage::Closing => {
             phases.send_replace(Phase::Starting);
             link.disconnect();
         }
@@ -176,7 +179,7 @@ async fn run(
     let repairs = repairs(settings, false);
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
     // A pod that a scale-down drops waits for its removal when it stops, so that is no failure.
-    let has_left = stop.is_cancelled() && repairs.host().exists(Place::Removed);
+    let has_left = stop.is_cancelled() && repairs.host().exists(MemberPath::Removed);
     let was_removed = if has_left { Ok(false) } else { was_removed };
     repairs.release_ports().await;
     let crash = replica.as_ref().and_then(Replica::crash_reason);

@@ -1,4 +1,4 @@
-//! [`Given`]: the unvalidated settings of both builders that etcd does not have.
+//! [`UncheckedSettings`]: the unvalidated settings of both builders that etcd does not have.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use crate::errors::Report;
 use kat_archive::Settings;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Given {
+pub(super) struct UncheckedSettings {
     pub(super) repair: Repair,
     pub(super) prefix_quotas: String,
     pub(super) memory_bytes: u64,
@@ -70,7 +70,7 @@ impl Archive {
     }
 }
 
-impl Given {
+impl UncheckedSettings {
     /// Validates the settings. An error names the builder method that set the invalid value.
     pub(super) fn check(&self) -> Result<MemberSettings, Report> {
         let invalid = |method: &str, why: String| {

@@ -12,14 +12,15 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-use super::closing::{Claim, close, task_ended};
-use super::settings::{Archive, Given};
+use super::closing::{DataDirClaim, close, task_ended};
+use super::settings::{Archive, UncheckedSettings};
 use crate::errors::{Failure, Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::Repairs;
 use crate::member::{
-    History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, limit_memory,
-    make_private, member_exists, refuse_node, replica_options, transport,
+    HistoryRetention, Lifecycle, Lock, Member, Origin, Routes, UpkeepSettings, create,
+    lease_ttl_min, limit_memory, make_private, member_exists, refuse_node, replica_options,
+    transport,
 };
 use crate::process::crash_report;
 use kat_core::tasks::{boxed, spawn_blocking};
@@ -65,10 +66,10 @@ pub struct Store {
 }
 
 /// The parts that the task of a store owns, in the order in which they must be dropped.
-struct Open {
+struct OpenStore {
     lifecycle: Lifecycle,
     _temporary: Option<TempDir>,
-    claim: Arc<Claim>,
+    claim: Arc<DataDirClaim>,
 }
 
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
@@ -99,7 +100,7 @@ pub async fn temporary() -> Result<Store, Failure> {
 pub struct StoreBuilder {
     data_dir: PathBuf,
     options: Options,
-    given: Given,
+    given: UncheckedSettings,
 }
 
 impl StoreBuilder {
@@ -134,7 +135,7 @@ impl StoreBuilder {
 
 /// Runs the store as a task, which also stops the store gracefully if this future is dropped.
 async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Store, Failure> {
-    let claim = Claim::take(&builder.data_dir).await?;
+    let claim = DataDirClaim::take(&builder.data_dir).await?;
     let (stop, scope, link) = (claim.stop.clone(), claim.scope.clone(), HostLink::default());
     let (users, owner) = (Arc::new(stop.clone().drop_guard()), claim.dropped.clone().drop_guard());
     let ((on_started, started), own_link) = (oneshot::channel(), link.clone());
@@ -150,7 +151,7 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
             on_crash.send_replace(Some(crash_report(&replica.crashed().await)));
         });
         on_started.send(Ok(address)).ok();
-        Open { lifecycle, _temporary: temporary, claim }.serve(&own_link).await;
+        OpenStore { lifecycle, _temporary: temporary, claim }.serve(&own_link).await;
     }));
     let started = started.await;
     let address =
@@ -158,7 +159,7 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
     Ok(Store { crash, address, link, scope, stop, users, _owner: owner, task })
 }
 
-impl Open {
+impl OpenStore {
     async fn serve(self, link: &HostLink) {
         self.claim.dropped.cancelled().await;
         self.lifecycle.stop_listening();
@@ -195,8 +196,8 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     let opened = spawn_blocking(move || open(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
-    let history = options.keep_history.map_or(History::All, History::Period);
-    let upkeep = Upkeep::new(history, &data_dir, settings);
+    let history = options.keep_history.map_or(HistoryRetention::All, HistoryRetention::Period);
+    let upkeep = UpkeepSettings::new(history, &data_dir, settings);
     member.connect();
     let repairs = Repairs::new(&data_dir, false, Setup { setting: Repair::Off, ..<_>::default() });
     let lifecycle =
@@ -235,7 +236,7 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
 impl Store {
     /// Returns a builder for the settings that [`Options`] does not have.
     pub fn builder(data_dir: impl Into<PathBuf>, options: Options) -> StoreBuilder {
-        StoreBuilder { data_dir: data_dir.into(), options, given: Given::default() }
+        StoreBuilder { data_dir: data_dir.into(), options, given: UncheckedSettings::default() }
     }
 
     /// Returns a high-level client for keys, watches, transactions and leader election, with

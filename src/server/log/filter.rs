@@ -7,7 +7,7 @@ use tracing_subscriber::filter::Targets;
 
 /// Aliases for log targets: names that are not the path of a module in its crate, each with its
 /// target. A name stands before the longer names that begin with it.
-const NAMES: &[(&str, &str)] = &[
+const TARGET_ALIASES: &[(&str, &str)] = &[
     ("agent", "kat_server"),
     ("agent::admin", "kat_node::admin"),
     ("agent::etcd", "kat_server::dropin"),
@@ -24,7 +24,7 @@ const NAMES: &[(&str, &str)] = &[
 ];
 
 /// The old and new targets of modules that have moved since earlier releases.
-const MOVED: &[(&str, &str)] = &[
+const MOVED_TARGETS: &[(&str, &str)] = &[
     ("kat_server::member::corruption", "kat_upkeep::corruption"),
     ("kat_server::member::repair", "kat_upkeep::repair"),
     ("kat_server::member::repair::rebuild", "kat_upkeep::repair::procedure"),
@@ -65,9 +65,10 @@ fn targets(name: &str) -> Vec<String> {
         return vec![name.to_owned()];
     }
     let mut found: Vec<_> = CRATES.iter().map(|root| format!("{root}::{name}")).collect();
-    let around = NAMES.iter().rev().find_map(|(old, new)| Some((new, below(name, old)?)));
+    let around =
+        TARGET_ALIASES.iter().rev().find_map(|(old, new)| Some((new, strip_module(name, old)?)));
     found.extend(around.map(|(new, rest)| format!("{new}{rest}")));
-    let inside = NAMES.iter().filter(|(old, _)| below(old, name).is_some());
+    let inside = TARGET_ALIASES.iter().filter(|(old, _)| strip_module(old, name).is_some());
     found.extend(inside.map(|(_, new)| (*new).to_owned()));
     found
 }
@@ -77,16 +78,16 @@ fn with_moved(target: String) -> Vec<String> {
     let moved = |(old, new): &(&str, &str)| {
         // A longer target would outrank other parts of the list.
         (!new.starts_with(&target)).then_some(())?;
-        let rest = below(&target, old).or(old.starts_with(&target).then_some(""))?;
+        let rest = strip_module(&target, old).or(old.starts_with(&target).then_some(""))?;
         Some(format!("{new}{rest}"))
     };
-    let mut found: Vec<_> = MOVED.iter().filter_map(moved).collect();
+    let mut found: Vec<_> = MOVED_TARGETS.iter().filter_map(moved).collect();
     found.push(target);
     found
 }
 
 /// Returns the rest of `path` after `module`, or `None` if the path is not in that module.
-fn below<'a>(path: &'a str, module: &str) -> Option<&'a str> {
+fn strip_module<'a>(path: &'a str, module: &str) -> Option<&'a str> {
     path.strip_prefix(module).filter(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 

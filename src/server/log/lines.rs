@@ -24,8 +24,8 @@ use tracing_subscriber::layer::{Context, Layered, SubscriberExt as _};
 use tracing_subscriber::{Layer, Registry, reload};
 
 use super::filter::filter;
-use super::printable::{Printable, printable};
-use super::rotation::Rotating;
+use super::printable::{EscapingLayer, printable};
+use super::rotation::RotatingFile;
 use super::spool::Spool;
 use crate::config::LogFormat;
 
@@ -34,23 +34,23 @@ pub const FATAL: &str = "kat::fatal";
 
 /// The name of an event field whose text is a JSON object with further fields. It exists because an
 /// event of `tracing` has at most 32 fields.
-const FIELDS: &str = "fields";
+const EXTRA_FIELDS_KEY: &str = "fields";
 
 /// The width to which the message is padded in human-readable lines, before the first field.
-const FIELDS_AT: usize = 40;
+const MESSAGE_WIDTH: usize = 40;
 
 /// The period, in seconds, in which repetitions of a line are counted instead of written.
 const REPEATS_SECONDS: i64 = 60;
 
 /// The `tracing` registry with the reloadable level filter.
-type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
+type FilteredRegistry = Layered<reload::Layer<Targets, Registry>, Registry>;
 
 /// The handle of the process's log filter, through which SIGHUP changes the level.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// The format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum LineFormat {
     /// Human-readable text. The field says whether it has colours.
     Human(bool),
     /// JSON with `ts`, `level`, `msg`, `event` and the event's fields.
@@ -67,7 +67,7 @@ pub enum Output {
     Stderr,
     Stdout,
     File(Arc<Mutex<File>>),
-    Rotating(Arc<Mutex<Rotating>>),
+    Rotating(Arc<Mutex<RotatingFile>>),
 }
 
 /// Starts the log of a node. Only the first call has an effect.
@@ -75,11 +75,11 @@ pub fn start(format: LogFormat, level: &str) {
     let under_journald = std::env::var_os("JOURNAL_STREAM").is_some();
     let is_terminal = io::stderr().is_terminal();
     let form = match format {
-        LogFormat::Human => Form::Human(is_terminal && wants_colour()),
-        LogFormat::Auto if is_terminal => Form::Human(wants_colour()),
-        LogFormat::Auto if !under_journald => Form::Json,
+        LogFormat::Human => LineFormat::Human(is_terminal && wants_colour()),
+        LogFormat::Auto if is_terminal => LineFormat::Human(wants_colour()),
+        LogFormat::Auto if !under_journald => LineFormat::Json,
         LogFormat::Auto | LogFormat::Journald if write_to_journal(filter(level)) => return,
-        LogFormat::Auto | LogFormat::Journald | LogFormat::Json => Form::Json,
+        LogFormat::Auto | LogFormat::Journald | LogFormat::Json => LineFormat::Json,
     };
     write_to(vec![Output::Stderr], form, filter(level));
 }
@@ -88,7 +88,7 @@ pub fn start(format: LogFormat, level: &str) {
 #[cfg(feature = "program")]
 pub fn write_to_journal(filter: Targets) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
-    install(filter, Printable::new(Registry::default().with(journal.with_field_prefix(None))));
+    install(filter, EscapingLayer::new(Registry::default().with(journal.with_field_prefix(None))));
     true
 }
 
@@ -99,11 +99,11 @@ pub fn write_to_journal(_: Targets) -> bool {
 }
 
 /// Starts logging in one format to all outputs.
-pub fn write_to(outputs: Vec<Output>, form: Form, filter: Targets) {
-    install(filter, Lines::new(outputs, form));
+pub fn write_to(outputs: Vec<Output>, form: LineFormat, filter: Targets) {
+    install(filter, LineLayer::new(outputs, form));
 }
 
-fn install(filter: Targets, lines: impl Layer<Filtered> + Send + Sync) {
+fn install(filter: Targets, lines: impl Layer<FilteredRegistry> + Send + Sync) {
     let (filter, handle) = reload::Layer::new(filter);
     let subscriber = Registry::default().with(filter).with(lines);
     // This fails if a global subscriber is already set; that subscriber then stays.
@@ -127,9 +127,9 @@ fn wants_colour() -> bool {
 }
 
 /// The layer that writes events as lines. Repetitions of a line are counted.
-struct Lines {
+struct LineLayer {
     outputs: Vec<(Output, Arc<Spool>)>,
-    form: Form,
+    form: LineFormat,
     last_line: Mutex<Option<LastLine>>,
 }
 
@@ -141,26 +141,31 @@ struct LastLine {
     repeats: u32,
 }
 
-impl<S: Subscriber> Layer<S> for Lines {
+impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut message = Message::default();
         event.record(&mut message);
-        self.take(event.metadata(), &message, Timestamp::now());
+        self.write_or_count(event.metadata(), &message, Timestamp::now());
     }
 }
 
-impl Lines {
-    fn new(outputs: Vec<Output>, form: Form) -> Lines {
+impl LineLayer {
+    fn new(outputs: Vec<Output>, form: LineFormat) -> LineLayer {
         let outputs = outputs.into_iter().map(|output| (output, Spool::start())).collect();
-        Lines { outputs, form, last_line: Mutex::new(None) }
+        LineLayer { outputs, form, last_line: Mutex::new(None) }
     }
 
-    fn take(&self, metadata: &'static Metadata<'static>, message: &Message, now: Timestamp) {
+    fn write_or_count(
+        &self,
+        metadata: &'static Metadata<'static>,
+        message: &Message,
+        now: Timestamp,
+    ) {
         let mut last_line = self.last_line.lock();
         // Programs that start an etcd may count its lines.
-        if matches!(self.form, Form::Human(_) | Form::Json) {
+        if matches!(self.form, LineFormat::Human(_) | LineFormat::Json) {
             if let Some(last) =
-                last_line.as_mut().filter(|last| last.covers(metadata, message, now))
+                last_line.as_mut().filter(|last| last.is_repeated_by(metadata, message, now))
             {
                 last.repeats += 1;
                 return;
@@ -177,7 +182,7 @@ impl Lines {
     fn write(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) {
         let mut line = self.form.line(metadata, message, now);
         line.push('\n');
-        let is_etcd = matches!(self.form, Form::Etcd | Form::EtcdConsole);
+        let is_etcd = matches!(self.form, LineFormat::Etcd | LineFormat::EtcdConsole);
         for (output, spool) in &self.outputs {
             let (output, line) = (output.clone(), line.clone());
             spool.push(line.len(), move || {
@@ -193,7 +198,7 @@ impl Lines {
 }
 
 impl LastLine {
-    fn covers(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> bool {
+    fn is_repeated_by(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> bool {
         let is_young = now.duration_since(self.since).as_secs() < REPEATS_SECONDS;
         is_young && self.metadata.callsite() == metadata.callsite() && self.message == *message
     }
@@ -229,16 +234,16 @@ fn write_unlocked(stream: &impl AsFd, line: &str) -> io::Result<()> {
     Ok(())
 }
 
-impl Form {
+impl LineFormat {
     fn line(self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> String {
         match self {
-            Form::Human(colour) => human(*metadata.level(), message, now, colour),
-            Form::Json => {
+            LineFormat::Human(colour) => human(*metadata.level(), message, now, colour),
+            LineFormat::Json => {
                 let level = metadata.level().as_str().to_ascii_lowercase();
                 let (ts, text) = (millis(now), message.text.as_str());
                 object(&[("ts", &ts), ("level", &level), ("msg", text)], &message.fields)
             }
-            Form::Etcd | Form::EtcdConsole => {
+            LineFormat::Etcd | LineFormat::EtcdConsole => {
                 let level = match (*metadata.level(), metadata.target()) {
                     (_, FATAL) => "fatal",
                     (Level::ERROR, _) => "error",
@@ -251,7 +256,7 @@ impl Form {
                 let ts = now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
                 let fields = &message.fields;
                 let text = message.text.as_str();
-                if self == Form::EtcdConsole {
+                if self == LineFormat::EtcdConsole {
                     let line = format!("{ts}\t{level}\t{caller}\t{}", printable(text));
                     let fields = object(&[], fields);
                     return if fields == "{}" { line } else { format!("{line}\t{fields}") };
@@ -291,7 +296,7 @@ fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> Strin
     let text = printable(&message.text);
     let mut line = format!("{} {on}{level:<5}{off} {text}", millis(now));
     if !message.fields.is_empty() {
-        let gap = FIELDS_AT.saturating_sub(text.chars().count()).max(2);
+        let gap = MESSAGE_WIDTH.saturating_sub(text.chars().count()).max(2);
         line.extend(std::iter::repeat_n(' ', gap));
     }
     for (at, (name, value)) in message.fields.iter().enumerate() {
@@ -316,12 +321,12 @@ struct Message {
 }
 
 impl Message {
-    fn take(&mut self, field: &Field, value: Value) {
+    fn record_field(&mut self, field: &Field, value: Value) {
         match (field.name(), value) {
             ("message", Value::String(text)) => self.text = text,
-            (FIELDS, Value::String(text)) => match serde_json::from_str(&text) {
+            (EXTRA_FIELDS_KEY, Value::String(text)) => match serde_json::from_str(&text) {
                 Ok(Value::Object(more)) => self.fields.extend(more),
-                _ => self.fields.push((FIELDS.to_owned(), text.into())),
+                _ => self.fields.push((EXTRA_FIELDS_KEY.to_owned(), text.into())),
             },
             (name, value) => self.fields.push((name.to_owned(), value)),
         }
@@ -333,27 +338,27 @@ impl Visit for Message {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
-        self.take(field, list.flatten().map_or_else(|| text.into(), Value::from));
+        self.record_field(field, list.flatten().map_or_else(|| text.into(), Value::from));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.take(field, value.into());
+        self.record_field(field, value.into());
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.take(field, value.into());
+        self.record_field(field, value.into());
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.take(field, value.into());
+        self.record_field(field, value.into());
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.take(field, value.into());
+        self.record_field(field, value.into());
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.take(field, value.into());
+        self.record_field(field, value.into());
     }
 }
 
@@ -362,10 +367,10 @@ mod tests {
     use super::*;
 
     /// Formats the events of `log`.
-    fn lines(form: Form, level: &str, log: impl FnOnce()) -> String {
+    fn lines(form: LineFormat, level: &str, log: impl FnOnce()) -> String {
         let mut file = tempfile::tempfile().unwrap();
         let output = Output::File(Arc::new(Mutex::new(file.try_clone().unwrap())));
-        let lines = Lines::new(vec![output], form);
+        let lines = LineLayer::new(vec![output], form);
         let spool = Arc::clone(&lines.outputs[0].1);
         let subscriber = Registry::default().with(filter(level)).with(lines);
         tracing::subscriber::with_default(subscriber, log);
@@ -382,7 +387,7 @@ mod tests {
 
     #[test]
     fn a_line_of_json_has_time_level_text_and_fields() {
-        let line: Value = serde_json::from_str(&lines(Form::Json, "info", ready)).unwrap();
+        let line: Value = serde_json::from_str(&lines(LineFormat::Json, "info", ready)).unwrap();
         assert_eq!(line["level"], "info");
         assert_eq!(line["msg"], "Successfully done");
         assert_eq!((&line["event"], &line["took"]), (&"store_ready".into(), &312.into()));
@@ -392,16 +397,17 @@ mod tests {
 
     #[test]
     fn a_line_for_people_has_its_fields_behind_the_text() {
-        let line = lines(Form::Human(false), "info", ready);
+        let line = lines(LineFormat::Human(false), "info", ready);
         assert!(line.contains("INFO  Successfully done  "), "{line}");
         assert!(line.ends_with("event=store_ready member=8e9e took=312\n"), "{line}");
-        let quoted = lines(Form::Human(false), "info", || tracing::warn!(why = "a b", "text"));
+        let quoted =
+            lines(LineFormat::Human(false), "info", || tracing::warn!(why = "a b", "text"));
         assert!(quoted.ends_with("why=\"a b\"\n"), "{quoted}");
     }
 
     #[test]
     fn a_line_of_etcd_names_its_caller() {
-        let line = lines(Form::Etcd, "info", || {
+        let line = lines(LineFormat::Etcd, "info", || {
             tracing::error!(target: FATAL, error = "bind", "cannot start");
         });
         let line: Value = serde_json::from_str(&line).unwrap();
@@ -414,7 +420,9 @@ mod tests {
     #[test]
     fn a_client_cannot_forge_a_line_or_command_a_terminal() {
         let forged = "x\n2026-01-01T00:00:00.000Z ERROR forged\u{1b}[2J\u{9b}1m\r\u{2028}y";
-        for form in [Form::Human(false), Form::Json, Form::Etcd, Form::EtcdConsole] {
+        for form in
+            [LineFormat::Human(false), LineFormat::Json, LineFormat::Etcd, LineFormat::EtcdConsole]
+        {
             let text = lines(form, "info", || {
                 tracing::info!(name = forged, list = ?[forged], why = %forged, "leader {forged}");
             });
@@ -422,7 +430,7 @@ mod tests {
             let harmful = |c: char| c.is_control() && c != '\t' || c == '\u{2028}';
             assert!(!text.trim_end().contains(harmful), "{form:?}: {text:?}");
             assert_eq!(text.matches("forged").count(), 4, "{form:?}: {text}");
-            if matches!(form, Form::Json | Form::Etcd) {
+            if matches!(form, LineFormat::Json | LineFormat::Etcd) {
                 let line: Value = serde_json::from_str(&text).unwrap();
                 assert_eq!(line["name"], forged);
             }
@@ -437,10 +445,10 @@ mod tests {
             }
             tracing::warn!(why = "y", "again");
         };
-        let text = lines(Form::Human(false), "info", log);
+        let text = lines(LineFormat::Human(false), "info", log);
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.contains("again (repeated 41x in 0s)"), "{text}");
-        assert_eq!(lines(Form::Etcd, "info", log).lines().count(), 43);
+        assert_eq!(lines(LineFormat::Etcd, "info", log).lines().count(), 43);
     }
 
     #[test]
@@ -450,7 +458,7 @@ mod tests {
             tracing::debug!(target: "kat_core::store::apply", "shown");
             tracing::info!(target: "h2", "another crate");
         };
-        let text = lines(Form::Human(false), "info,store=debug", log);
+        let text = lines(LineFormat::Human(false), "info,store=debug", log);
         assert!(text.contains("shown") && !text.contains("hidden"), "{text}");
         assert!(!text.contains("another crate"), "{text}");
     }

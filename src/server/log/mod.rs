@@ -13,7 +13,11 @@ mod rotation;
 mod spool;
 
 pub use filter::filter;
-pub use lines::{FATAL, Form, Output, change_level, start, write_to, write_to_journal};
+pub use lines::{FATAL, LineFormat, Output, change_level, start, write_to, write_to_journal};
 pub use printable::printable;
-pub(super) use rotation::{Rotating, Rotation};
+pub(super) use rotation::{RotatingFile, Rotation};
 pub use spool::flush;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::LineFormat as Form;

@@ -43,20 +43,20 @@ pub fn printable(text: &str) -> Cow<'_, str> {
 
 /// A `tracing` layer that escapes the text of events, and passes them through a `Spool` to another
 /// subscriber, such as journald's.
-pub(super) struct Printable<T> {
+pub(super) struct EscapingLayer<T> {
     output: Arc<T>,
     spool: Arc<Spool>,
 }
 
-impl<T> Printable<T> {
-    pub(super) fn new(output: T) -> Printable<T> {
-        Printable { output: Arc::new(output), spool: Spool::start() }
+impl<T> EscapingLayer<T> {
+    pub(super) fn new(output: T) -> EscapingLayer<T> {
+        EscapingLayer { output: Arc::new(output), spool: Spool::start() }
     }
 }
 
-impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for Printable<T> {
+impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut texts = Texts::default();
+        let mut texts = EscapedFields::default();
         event.record(&mut texts);
         let (metadata, output) = (event.metadata(), Arc::clone(&self.output));
         let bytes = texts.0.iter().map(|found| size_of_val(found) + found.1.len()).sum();
@@ -76,9 +76,9 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for Printable<T> {
 
 /// The fields of an event as escaped text.
 #[derive(Default)]
-struct Texts(Vec<(Field, String)>);
+struct EscapedFields(Vec<(Field, String)>);
 
-impl Visit for Texts {
+impl Visit for EscapedFields {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         self.record_str(field, &format!("{value:?}"));
     }
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn the_next_layer_gets_escaped_text() {
         let recorded = Arc::new(Mutex::new(Vec::new()));
-        let layer = Printable::new(Registry::default().with(Recorder(recorded.clone())));
+        let layer = EscapingLayer::new(Registry::default().with(Recorder(recorded.clone())));
         let spool = Arc::clone(&layer.spool);
         let subscriber = Registry::default().with(layer);
         tracing::subscriber::with_default(subscriber, || {

@@ -25,7 +25,7 @@ use serde::Deserialize;
 use kat_proto::paths::{unless_missing, with_suffix};
 
 /// The default size at which a log file is rotated, in MiB.
-const MEGABYTES: u64 = 100;
+const FILE_MIB_DEFAULT: u64 = 100;
 
 /// The format of the timestamp in the name of a rotated file.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -36,7 +36,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Rotation {
-    /// The size at which a file is rotated, in MiB; 0 means [`MEGABYTES`].
+    /// The size at which a file is rotated, in MiB; 0 means [`FILE_MIB_DEFAULT`].
     maxsize: u64,
     /// For how many days rotated files are kept; 0 is for ever.
     maxage: u32,
@@ -50,7 +50,7 @@ pub(crate) struct Rotation {
 
 impl Rotation {
     fn bytes_max(&self) -> u64 {
-        let megabytes = if self.maxsize == 0 { MEGABYTES } else { self.maxsize };
+        let megabytes = if self.maxsize == 0 { FILE_MIB_DEFAULT } else { self.maxsize };
         megabytes.saturating_mul(1 << 20)
     }
 
@@ -63,7 +63,7 @@ impl Rotation {
 
 /// An open log file that is rotated when it reaches its size limit.
 #[derive(Debug)]
-pub struct Rotating {
+pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
     bytes_max: u64,
@@ -71,16 +71,16 @@ pub struct Rotating {
     bytes: u64,
 }
 
-impl Rotating {
+impl RotatingFile {
     /// Opens the file, and creates it and its directories if they do not exist.
-    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
+    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
             DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
         }
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let bytes = file.metadata()?.len();
         let bytes_max = rotation.bytes_max();
-        Ok(Rotating { path: path.to_owned(), rotation, bytes_max, file, bytes })
+        Ok(RotatingFile { path: path.to_owned(), rotation, bytes_max, file, bytes })
     }
 
     /// Writes a line, and rotates the file before if the line would make it too large.
@@ -98,9 +98,9 @@ impl Rotating {
         let before = self.file.metadata()?;
         // If the operator has moved or removed the file, logging continues in a new one.
         unless_missing(fs::rename(&self.path, rotated_name(&self.path, self.rotation.now())))?;
-        let file = Rotating::open(&self.path, self.rotation.clone())?;
+        let file = RotatingFile::open(&self.path, self.rotation.clone())?;
         inherit(&file.file, &before);
-        *self = Rotating { bytes_max: self.bytes_max, ..file };
+        *self = RotatingFile { bytes_max: self.bytes_max, ..file };
         let (path, rotation) = (self.path.clone(), self.rotation.clone());
         // Compression takes long, and writers of the log must not wait for it.
         std::thread::spawn(move || clean_up(&path, &rotation).ok());
@@ -208,7 +208,8 @@ mod tests {
     fn a_full_file_is_renamed_with_the_time() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/a.log");
-        let open = || Rotating { bytes_max: 10, ..Rotating::open(&path, rotation("{}")).unwrap() };
+        let open =
+            || RotatingFile { bytes_max: 10, ..RotatingFile::open(&path, rotation("{}")).unwrap() };
         let mut log = open();
         log.write("longer than a file may be\n").unwrap();
         log.write("next\n").unwrap();
@@ -230,7 +231,8 @@ mod tests {
     fn new_and_compressed_files_keep_the_owner_and_the_mode() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.log");
-        let mut log = Rotating { bytes_max: 1, ..Rotating::open(&path, rotation("{}")).unwrap() };
+        let mut log =
+            RotatingFile { bytes_max: 1, ..RotatingFile::open(&path, rotation("{}")).unwrap() };
         // Only root may do this; another user checks its own ids.
         fchown(&log.file, Some(1), Some(4)).ok();
         log.file.set_permissions(Permissions::from_mode(0o640)).unwrap();

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 /// The maximum bytes of lines queued for one output. Further lines are dropped and counted.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// The longest that a caller waits for its line. No caller waits while a write has lasted longer.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// The most waiting time that callers can save up. They wait for at most an eighth of the time.
@@ -82,7 +82,7 @@ impl Spool {
             drop(state);
             return write();
         }
-        if state.bytes > WAITING_BYTES_MAX {
+        if state.bytes > QUEUED_BYTES_MAX {
             state.dropped += 1;
             return;
         }
@@ -110,7 +110,7 @@ impl Spool {
             let mut state = self.state.lock();
             (state.bytes, state.written) = (state.bytes - bytes, state.written + 1);
             state.writing_since = None;
-            let has_room = state.bytes <= WAITING_BYTES_MAX / 2;
+            let has_room = state.bytes <= QUEUED_BYTES_MAX / 2;
             let lines = if has_room { std::mem::take(&mut state.dropped) } else { 0 };
             drop(state);
             self.written.notify_all();

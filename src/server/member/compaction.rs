@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum History {
+pub enum HistoryRetention {
     /// All revisions: automatic compaction is off.
     All,
     /// The revisions that are younger than the given period.
@@ -39,11 +39,13 @@ pub enum History {
 }
 
 /// Compacts periodically. It never returns.
-pub(crate) async fn run(replica: Replica, history: History, data_dir: PathBuf) {
+pub(crate) async fn run(replica: Replica, history: HistoryRetention, data_dir: PathBuf) {
     let (pace, mode) = match history {
-        History::All => return std::future::pending().await,
-        History::Period(period) => (period.min(PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic"),
-        History::Revisions(_) => (CHECK_EVERY, "revision"),
+        HistoryRetention::All => return std::future::pending().await,
+        HistoryRetention::Period(period) => {
+            (period.min(PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic")
+        }
+        HistoryRetention::Revisions(_) => (CHECK_EVERY, "revision"),
     };
     let pace = pace.max(Duration::from_millis(1));
     let mut samples = None;
@@ -56,9 +58,9 @@ pub(crate) async fn run(replica: Replica, history: History, data_dir: PathBuf) {
         }
         let revision = replica.reader().revision();
         let target = match history {
-            History::All => None,
-            History::Revisions(count) => Some(revision - count),
-            History::Period(period) => {
+            HistoryRetention::All => None,
+            HistoryRetention::Revisions(count) => Some(revision - count),
+            HistoryRetention::Period(period) => {
                 let file = match samples.take() {
                     Some(file) => file,
                     None => SampleFile::open(&data_dir, &replica).await,

@@ -1,5 +1,5 @@
-//! [`Guard`]: a thread that records how far the raft log is synced, and notices files that another
-//! program has deleted or emptied.
+//! [`FileGuard`]: a thread that records how far the raft log is synced, and notices files that
+//! another program has deleted or emptied.
 //!
 //! | lost file | the member |
 //! |---|---|
@@ -20,12 +20,12 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use kat_core::engine::pinned::Pin;
-use kat_core::engine::{Guarded, RaftLog, RocksGenerations};
+use kat_core::engine::{LogFileState, RaftLog, RocksGenerations};
 use kat_core::replica::Replica;
 
 /// The pause between two file checks. Including the check's fsync, the recorded synced position of
 /// the log is at most a second old.
-const PAUSE: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a stopping member waits for the guard thread, whose disk may hang. After a crash or a
 /// stall, `CRASHED_STOP_TIMEOUT` applies.
@@ -36,7 +36,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The handle of the thread that records how far the raft log is synced, and detects deleted or
 /// emptied files. The thread ends when the handle is dropped.
-pub(super) struct Guard {
+pub(super) struct FileGuard {
     requests: Sender<Request>,
     /// Disconnected when the thread has ended.
     ended: Mutex<Receiver<()>>,
@@ -64,14 +64,14 @@ struct Files {
     is_failing: bool,
 }
 
-impl Guard {
+impl FileGuard {
     /// Starts the thread for the engines of a running member.
     pub(super) fn start(
         log: Arc<RaftLog>,
         states: Arc<RocksGenerations>,
         replica: Replica,
         directories: Vec<Pin>,
-    ) -> Guard {
+    ) -> FileGuard {
         let (requests, received) = mpsc::channel();
         let files =
             Files { log, states, replica, directories, had_lost_entries: false, is_failing: false };
@@ -81,7 +81,7 @@ impl Guard {
             drop(running);
         });
         thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
-        Guard { requests, ended: Mutex::new(ended) }
+        FileGuard { requests, ended: Mutex::new(ended) }
     }
 
     /// Adds pinned directories to the checks. The member crashes if one of them is replaced.
@@ -118,7 +118,7 @@ impl Files {
                 None => {}
             }
             self.report(self.log.record());
-            request = match requests.recv_timeout(PAUSE) {
+            request = match requests.recv_timeout(CHECK_INTERVAL) {
                 Ok(request) => Some(request),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -129,7 +129,7 @@ impl Files {
     fn check(&mut self) {
         self.log.require(&self.directories);
         let log = self.log.guard();
-        let has_lost_entries = log != Guarded::Whole;
+        let has_lost_entries = log != LogFileState::Whole;
         if has_lost_entries {
             // Record first, because the check of the store may end the process.
             self.report(self.log.record());
@@ -139,7 +139,7 @@ impl Files {
         if std::mem::replace(&mut self.had_lost_entries, has_lost_entries) || has_lost_entries {
             self.replica.reader().flush();
         }
-        if let Guarded::Broken(why) = log {
+        if let LogFileState::Broken(why) = log {
             self.log.fail(&why);
         }
     }

@@ -13,9 +13,9 @@ use super::data_dir::{FORMER_MEMBER, MEMBER};
 use kat_core::engine::pinned;
 use kat_core::engine::{SUPERSEDED, free_bytes, room_to_keep, synced};
 
-const PREFIX: &str = "damaged-";
+const DAMAGED_DIR_PREFIX: &str = "damaged-";
 /// The number of most recent repairs whose damaged files are kept.
-const KEPT_MAX: usize = 2;
+const KEPT_REPAIRS_MAX: usize = 2;
 /// How long the store that a snapshot has replaced is kept.
 const SUPERSEDED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -28,7 +28,7 @@ pub(super) fn set_aside(
     began: i64,
 ) -> io::Result<Option<PathBuf>> {
     let time = Timestamp::from_second(began).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
-    let directory = member_dir.join(format!("{PREFIX}{time}"));
+    let directory = member_dir.join(format!("{DAMAGED_DIR_PREFIX}{time}"));
     for part in parts.iter().filter(|part| part.exists()) {
         pinned::create_dir_all(&directory)?;
         let target = directory.join(part.file_name().unwrap_or_default());
@@ -43,7 +43,7 @@ pub(super) fn set_aside(
     // The files of this repair are deleted last.
     all.sort_by_key(|path| *path == directory);
     for (at, path) in all.iter().enumerate() {
-        if all.len() - at > KEPT_MAX || free_bytes(member_dir) < needed {
+        if all.len() - at > KEPT_REPAIRS_MAX || free_bytes(member_dir) < needed {
             pinned::remove_dir_all(path)?;
         }
     }
@@ -51,7 +51,7 @@ pub(super) fn set_aside(
 }
 
 /// Deletes the kept files of earlier stores until `needed` bytes are free.
-pub(super) fn give_way(member_dir: &Path, needed: u64) {
+pub(super) fn free_disk_space(member_dir: &Path, needed: u64) {
     remove_until(member_dir, || needed <= free_bytes(member_dir));
 }
 
@@ -88,7 +88,8 @@ pub(super) fn bytes(directory: &Path) -> u64 {
 /// the directories of repairs, the oldest first.
 pub(super) fn list(member_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(member_dir).into_iter().flatten().flatten();
-    let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
+    let kept =
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED_DIR_PREFIX));
     let mut kept: Vec<_> = kept.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     kept.sort();
     let superseded = Some(member_dir.join(SUPERSEDED)).filter(|it| it.is_dir());

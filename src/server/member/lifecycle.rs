@@ -18,17 +18,17 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::archive::Archiver;
-use super::compaction::{self, History};
+use super::compaction::{self, HistoryRetention};
 use super::lock::Lock;
 use super::member::Member;
 use super::repair::Repairs;
 use super::{closed_prefixes, du, memory, queries, scrub, status, stock_release, top, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
-use crate::process::{AwaitedAnswer, crash_report};
-use kat_core::replica::{Part, Replica};
+use crate::process::{StopDelayGuard, crash_report};
+use kat_core::replica::{Replica, WatchedPart};
 use kat_core::tasks::{boxed, spawn_blocking};
-use kat_upkeep::corruption::{self, Checks};
+use kat_upkeep::corruption::{self, CheckIntervals};
 use kat_upkeep::{repair, scale};
 use kat_wire::api::{Exclusion, Listener, Transport};
 
@@ -47,27 +47,31 @@ pub struct Listeners {
 
 /// The settings of a member's background tasks: compaction, corruption checks and the archive.
 #[derive(Clone, Debug)]
-pub struct Upkeep {
+pub struct UpkeepSettings {
     /// How much history automatic compaction keeps.
-    pub(crate) history: History,
+    pub(crate) history: HistoryRetention,
     /// The intervals of the corruption checks, which compare the members' hashes.
-    pub(crate) checks: Checks,
+    pub(crate) checks: CheckIntervals,
     /// The data directory, in which automatic compaction keeps its samples.
     pub(crate) data_dir: PathBuf,
     /// The member's settings that etcd does not have.
     pub settings: MemberSettings,
     /// A node's certificate files, which are included in an encrypted archive.
-    pub archived_files: Option<kat_archive::Files>,
+    pub archived_files: Option<kat_archive::CertificateFiles>,
     /// Whether this start has forced a new cluster.
     pub(crate) is_forced: bool,
 }
 
-impl Upkeep {
+impl UpkeepSettings {
     /// Creates the settings with the default corruption checks.
-    pub fn new(history: History, data_dir: &Path, settings: MemberSettings) -> Upkeep {
-        Upkeep {
+    pub fn new(
+        history: HistoryRetention,
+        data_dir: &Path,
+        settings: MemberSettings,
+    ) -> UpkeepSettings {
+        UpkeepSettings {
             history,
-            checks: Checks::default(),
+            checks: CheckIntervals::default(),
             data_dir: data_dir.to_owned(),
             settings,
             archived_files: None,
@@ -94,13 +98,13 @@ impl Routes {
         (replica, peers): (&Replica, &Transport),
     ) -> Router {
         let repair = peers.repair_routes(replica);
-        self.peers.clone().merge(status::for_members(observer)).merge(repair)
+        self.peers.clone().merge(status::peer_router(observer)).merge(repair)
     }
 }
 
 /// The reason why a member stops without being asked to.
 #[derive(Debug)]
-pub enum End {
+pub enum StopReason {
     /// The member stops for a repair, has crashed, or belongs to an old cluster.
     Failed(Report),
     /// The cluster has removed the member.
@@ -142,7 +146,7 @@ impl Lifecycle {
         peers: Vec<Listener>,
         metrics: Vec<Listener>,
         routes: &Routes,
-        upkeep: &Upkeep,
+        upkeep: &UpkeepSettings,
     ) -> Lifecycle {
         let (api, replica, transport) = (member.api(), member.replica(), member.peers());
         member.threads.guard().watch(lock.pins());
@@ -166,7 +170,7 @@ impl Lifecycle {
         tasks.spawn(boxed(closed_prefixes::serve(observer, replica.reader(), api.load())));
         memory::add_to_status(observer, api, replica.clone());
         tasks.spawn(boxed(memory::run(replica.clone())));
-        tasks.spawn(boxed(replica.pulse(Part::Listeners)));
+        tasks.spawn(boxed(replica.pulse(WatchedPart::Listeners)));
         tasks.spawn(boxed(versions::run(replica.clone(), transport.clone())));
         tasks.spawn(boxed(stock_release::run(replica.clone(), transport.clone())));
         let (host, own, others) = (Arc::clone(repairs.host()), replica.clone(), transport.clone());
@@ -175,7 +179,7 @@ impl Lifecycle {
         let scrubs = scrub::start(&member, &repairs);
         tasks.spawn(boxed(repairs.attach(&member)));
         tasks.spawn(boxed(scrubs));
-        let Upkeep { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
+        let UpkeepSettings { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
         let archiver = Archiver::new(
             settings.archive.as_ref(),
             (replica, transport),
@@ -226,7 +230,7 @@ impl Lifecycle {
 
     /// Waits until the member has to stop, and returns the reason. Repairs begin, and the cluster
     /// scales with its StatefulSet, only while this future is polled.
-    pub async fn ended(&self) -> End {
+    pub async fn ended(&self) -> StopReason {
         let (Lifecycle { member, repairs, .. }, replica) = (self, self.member.replica());
         let set = member.peers().beacon().statefulset.get();
         let resized = async {
@@ -244,21 +248,24 @@ impl Lifecycle {
         };
         tokio::select! {
             biased;
-            report = Box::pin(repair::due(repairs, member.peers(), replica)) => End::Failed(report),
+            report = Box::pin(repair::due(repairs, member.peers(), replica)) => {
+                StopReason::Failed(report)
+            }
             panic = replica.crashed() => {
                 let due = repair::on_crash(repairs, &panic);
-                End::Failed(due.unwrap_or_else(|| crash_report(&panic)))
+                StopReason::Failed(due.unwrap_or_else(|| crash_report(&panic)))
             }
-            report = resized => End::Failed(report),
+            report = resized => StopReason::Failed(report),
             removed = removed => match removed {
                 Ok(()) if set.is_some() => {
-                    End::Failed(scale::on_removed(repairs, replica.identity()))
+                    StopReason::Failed(scale::on_removed(repairs, replica.identity()))
                 }
-                Ok(()) => End::Removed,
+                Ok(()) => StopReason::Removed,
                 Err(why @ Exclusion::Outdated) => {
-                    repair::on_outdated(repairs, replica).map_or(End::Excluded(why), End::Failed)
+                    repair::on_outdated(repairs, replica)
+                        .map_or(StopReason::Excluded(why), StopReason::Failed)
                 }
-                Err(why) => End::Excluded(why),
+                Err(why) => StopReason::Excluded(why),
             },
         }
     }
@@ -268,7 +275,7 @@ impl Lifecycle {
     pub async fn await_stop(&self) {
         let (peers, replica) = (self.member.peers(), self.member.replica());
         if let Some(set) = peers.beacon().statefulset.get() {
-            let _awaited = AwaitedAnswer::begin();
+            let _awaited = StopDelayGuard::begin();
             Box::pin(scale::await_stop(set, peers, replica, || self.stop_clients.cancel())).await;
         }
     }

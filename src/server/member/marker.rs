@@ -21,14 +21,14 @@ use kat_core::engine::{bolt, pinned};
 pub(crate) const SNAP: &str = "snap";
 /// The name of etcd's directory for the write-ahead log, unless `--wal-dir` names another.
 pub(crate) const WAL: &str = "wal";
-const BLOCKER: &str = ".touch";
+const TOUCH_DIR: &str = ".touch";
 const DB: &str = "db";
 /// The size of a new bbolt file with pages of 4 KiB. Its first row needs another page.
 const EMPTY_DB_BYTES: u64 = 16 << 10;
 /// The temporary name of the marker while it is written.
-const NEW: &str = "snap.new";
+const STAGED_MARKER: &str = "snap.new";
 
-const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
+const MARKER_README: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
                     serve an empty store; this directory makes it refuse to start. Keep it.\n\
                     During a migration from etcd: kat-agent migrate back --data-dir DIR\n\
                     To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
@@ -36,7 +36,7 @@ const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot 
 
 /// Returns whether a path is kat's marker, in the form of any release, without an etcd database.
 pub(crate) fn is_marker(path: &Path) -> bool {
-    path.is_file() || path.join(BLOCKER).is_dir() && !has_database(path)
+    path.is_file() || path.join(TOUCH_DIR).is_dir() && !has_database(path)
 }
 
 /// Returns whether a `snap` directory has an etcd database. An empty database in a marker does not
@@ -55,14 +55,14 @@ fn has_empty_database(snap: &Path) -> bool {
         // etcd's tool ran as root, so only the file's size can be checked.
         Err(why) => why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_DB_BYTES,
     };
-    snap.join(BLOCKER).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
+    snap.join(TOUCH_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
 /// Makes sure that a member directory has the marker. A failure is logged: a member that cannot
 /// write it, for example on a full disk, tries again at its next start.
 pub(crate) fn ensure(member_dir: &Path) {
     let path = member_dir.join(SNAP);
-    if path.join(BLOCKER).is_dir() {
+    if path.join(TOUCH_DIR).is_dir() {
         if has_empty_database(&path) && pinned::remove_file(path.join(DB)).is_ok() {
             let text = "removed the empty database that an offline tool of etcd had created; \
                         such tools do not change kat's store";
@@ -77,7 +77,7 @@ pub(crate) fn ensure(member_dir: &Path) {
             return write(&path);
         }
         let new = prepare(member_dir)?;
-        exchange_for(member_dir, NEW).and_then(|()| remove(&new))
+        exchange_for(member_dir, STAGED_MARKER).and_then(|()| remove(&new))
     };
     if let Err(error) = create().and_then(|()| sync_directory(member_dir)) {
         let path = path.display().to_string();
@@ -133,15 +133,15 @@ fn exchange(one: &Path, other: &Path) -> io::Result<()> {
 
 /// Writes a marker under its temporary name, and returns its path.
 fn prepare(member_dir: &Path) -> io::Result<PathBuf> {
-    let new = member_dir.join(NEW);
+    let new = member_dir.join(STAGED_MARKER);
     remove(&new).and_then(|()| write(&new)).map(|()| new)
 }
 
 fn write(path: &Path) -> io::Result<()> {
-    let blocker = path.join(BLOCKER);
+    let blocker = path.join(TOUCH_DIR);
     pinned::create_dir_all(&blocker)?;
     // Some programs do not copy an empty directory.
-    pinned::write(&blocker.join("README"), TEXT)?;
+    pinned::write(&blocker.join("README"), MARKER_README)?;
     sync_directory(path)
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::data_dir::{LOG, MEMBER, STATE, pin_existing};
-use super::guard::Guard;
+use super::guard::FileGuard;
 use super::origin::Origin;
 use super::overwritten::explain;
 use super::status::Observer;
@@ -25,7 +25,7 @@ use kat_core::replica::{
     set_first_boot, skip_gap, start_with_limits,
 };
 use kat_core::store::stock::{Limits, begin_compatible};
-use kat_core::store::{self, Caller, ImportAs, Imported, Request};
+use kat_core::store::{self, Caller, ImportAs, ImportSummary, Request};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
@@ -41,7 +41,7 @@ pub(super) const LOG_ENGINE: engine::Options =
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a removed member continues to run, as in etcd.
-const LEAVE_AFTER: Duration = Duration::from_secs(1);
+const EXIT_AFTER_REMOVAL: Duration = Duration::from_secs(1);
 
 /// A running member.
 pub struct Member {
@@ -85,7 +85,7 @@ pub fn create_from(
     identity: Identity,
     file: impl Read + Seek,
     import_as: &ImportAs,
-) -> Result<Imported, Report> {
+) -> Result<ImportSummary, Report> {
     staging::create(data_dir, |directory| {
         found_from(&engines(directory)?, identity, file, import_as).map_err(Report::from)
     })
@@ -189,7 +189,7 @@ impl Member {
             .map_err(|why| explain(&place, why.report(&place)))?;
         marker::ensure(&place);
         let replica = running.replica();
-        let guard = Guard::start(log, states, replica.clone(), directories);
+        let guard = FileGuard::start(log, states, replica.clone(), directories);
         let api = Api::new(replica.clone(), peers.clone(), api);
         let heartbeat = options.timings.heartbeat;
         let observer =
@@ -209,7 +209,7 @@ impl Member {
     pub fn connect(&self) {
         self.peers.attach(self.replica.clone());
         let place = self.place.clone();
-        self.peers.on_short_disk(move |needed| kept::give_way(&place, needed));
+        self.peers.on_short_disk(move |needed| kept::free_disk_space(&place, needed));
     }
 
     pub fn api(&self) -> &Api {
@@ -300,7 +300,7 @@ impl Member {
             return Err(why);
         }
         tracing::warn!("this member was removed from its cluster: shutting down");
-        tokio::time::sleep(LEAVE_AFTER).await;
+        tokio::time::sleep(EXIT_AFTER_REMOVAL).await;
         Ok(())
     }
 

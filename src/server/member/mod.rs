@@ -72,7 +72,7 @@ mod threads;
 pub mod top;
 mod versions;
 
-pub use compaction::History;
+pub use compaction::HistoryRetention;
 pub(super) use data_dir::pin_existing;
 pub use data_dir::{
     DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,
@@ -80,8 +80,12 @@ pub use data_dir::{
     wal_files,
 };
 pub(super) use kat_core::engine::engine_failure;
-pub(super) use kat_upkeep::corruption::{Checks, check_at_start, raise_alarm as raise_corrupt};
-pub use lifecycle::{End, Lifecycle, Listeners, Routes, Upkeep, lease_ttl_min, open_blocking};
+pub(super) use kat_upkeep::corruption::{
+    CheckIntervals, check_at_start, raise_alarm as raise_corrupt,
+};
+pub use lifecycle::{
+    Lifecycle, Listeners, Routes, StopReason, UpkeepSettings, lease_ttl_min, open_blocking,
+};
 pub use lock::Lock;
 pub(super) use marker::{SNAP, WAL};
 pub use member::{
@@ -90,11 +94,18 @@ pub use member::{
 pub use memory::{limit_memory, on_memory_pressure};
 pub use monitor::{alarm_name, watch_health};
 pub use origin::{NamedMembers, Origin};
-pub use queries::ForAll;
+pub use queries::QueryAllArguments;
 pub use revisions::revision_after_loss;
-pub use salvage::Salvaged;
+pub use salvage::SalvagedStore;
 pub(super) use samples::NAME as REVISION_TIMES;
 pub use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;
 pub use stopped::{StoppedMember, catch, with_engines};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    HistoryRetention as History, QueryAllArguments as ForAll, SalvagedStore as Salvaged,
+    StopReason as End, UpkeepSettings as Upkeep,
+};

@@ -13,7 +13,7 @@ use crate::errors::{Report, quoted};
 /// that.
 pub(super) fn explain(place: &Path, report: Report) -> Report {
     let directories = fs::read_dir(place).into_iter().flatten().flatten().map(|it| it.path());
-    if !report.is_damage() || !directories.into_iter().any(|it| has_two_ages(&it)) {
+    if !report.is_damage() || !directories.into_iter().any(|it| has_mixed_generations(&it)) {
         return report;
     }
     let what = format!(
@@ -31,7 +31,7 @@ pub(super) fn explain(place: &Path, report: Report) -> Report {
 
 /// Returns whether a directory has a later RocksDB manifest than the current one, or an open log
 /// segment that was also sealed or is two or more segments older than another open one.
-fn has_two_ages(directory: &Path) -> bool {
+fn has_mixed_generations(directory: &Path) -> bool {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = Vec::from_iter(files.filter_map(|it| it.file_name().into_string().ok()));
     let numbers = |prefix: &str, suffix: &str| {

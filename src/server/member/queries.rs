@@ -5,14 +5,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use kat_wire::transport::{Answered, Transport};
+use kat_wire::transport::{MemberAnswer, Transport};
 
 /// The upper bound on the per-member timeout of the query `all`.
-const LIMIT_MAX: Duration = Duration::from_secs(3600);
+const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The arguments of the query `all`, which forwards another query to every member.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ForAll {
+pub struct QueryAllArguments {
     /// The name of the forwarded query.
     pub name: String,
     /// The arguments of the forwarded query.
@@ -24,14 +24,14 @@ pub struct ForAll {
 /// Registers the query `all`.
 pub(super) fn register(transport: &Transport) {
     let own = transport.clone();
-    transport.queries().register("all", move |ForAll { name, arguments, limit }| {
+    transport.queries().register("all", move |QueryAllArguments { name, arguments, limit }| {
         let transport = own.clone();
         async move {
             if name == "all" {
                 return Err(tonic::Status::invalid_argument("a query for all cannot be nested"));
             }
-            let answers: Vec<Answered<Value>> =
-                transport.query_all(&name, &arguments, limit.min(LIMIT_MAX)).await;
+            let answers: Vec<MemberAnswer<Value>> =
+                transport.query_all(&name, &arguments, limit.min(MEMBER_TIMEOUT_MAX)).await;
             Ok(answers)
         }
     });

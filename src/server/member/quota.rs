@@ -18,7 +18,7 @@ use kat_core::tasks::spawn_blocking;
 
 /// The file, in the member's directory, that records how many copies of the store the quota allows
 /// for.
-const COPIES: &str = "quota-copies";
+const COPIES_FILE: &str = "quota-copies";
 /// The minimum quota, in bytes, that is derived from the size of a file system.
 pub const QUOTA_MIN: u64 = 16 << 20;
 /// The disk space reserved for the raft log and for files that the engine rewrites. A small disk
@@ -35,7 +35,7 @@ pub fn of_disk(disk_bytes: u64, copies: Option<u64>) -> u64 {
 
 /// Returns the number of store copies that the default quota allows for, if it is recorded.
 pub fn recorded(data_dir: &Path) -> Option<u64> {
-    let text = fs::read_to_string(data_dir.join(MEMBER).join(COPIES)).ok()?;
+    let text = fs::read_to_string(data_dir.join(MEMBER).join(COPIES_FILE)).ok()?;
     text.trim().parse().ok().filter(|copies| *copies > 0)
 }
 
@@ -52,13 +52,14 @@ pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64)
     if replica.reader().sizes().total >= quota / 100 * WARNING_PERCENT {
         replica.settle().await;
     }
-    if let Err(why) = pinned::write(&data_dir.join(MEMBER).join(COPIES), format!("{copies}\n")) {
+    if let Err(why) = pinned::write(&data_dir.join(MEMBER).join(COPIES_FILE), format!("{copies}\n"))
+    {
         tracing::debug!(%why, "cannot record the default quota");
     }
 }
 
 /// Lowers etcd's default quota of a pod to what fits on its volume, which may grow. Never returns.
-pub(crate) async fn follow_volume(replica: Replica, data_dir: PathBuf) {
+pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
     let (reader, mut copies) = (replica.reader(), recorded(&data_dir));
     let (default, first_bytes) = (reader.sizes().quota, reader.sizes().total);
     loop {

@@ -14,12 +14,12 @@ const REVISIONS_PER_SECOND: i64 = 10_000;
 /// The revisions added if the clock-derived revision is not above the store's. It is also the
 /// minimum increase for a store that was never raised.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
-const CLOCKED_MAX: i64 = 10_i64.pow(13);
+const CLOCK_REVISION_MAX: i64 = 10_i64.pow(13);
 
 /// Returns the revision at which a store that has `revision` continues after a loss of writes at
 /// the time `now`.
 pub fn revision_after_loss(revision: i64, now: Timestamp) -> i64 {
-    let clocked = ((now.as_second() - EPOCH) * REVISIONS_PER_SECOND).min(CLOCKED_MAX);
+    let clocked = ((now.as_second() - EPOCH) * REVISIONS_PER_SECOND).min(CLOCK_REVISION_MAX);
     match revision.max(2 * REVISIONS_SKIPPED) < clocked {
         true => clocked,
         false => revision.saturating_add(REVISIONS_SKIPPED),
@@ -38,6 +38,6 @@ mod tests {
             assert!(revision_after_loss(restored, at(60)) > first + 60 * 9000);
         }
         assert_eq!(revision_after_loss(first, Timestamp::UNIX_EPOCH), first + REVISIONS_SKIPPED);
-        assert_eq!(revision_after_loss(7, Timestamp::MAX), CLOCKED_MAX);
+        assert_eq!(revision_after_loss(7, Timestamp::MAX), CLOCK_REVISION_MAX);
     }
 }

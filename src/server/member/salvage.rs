@@ -1,4 +1,4 @@
-//! [`Salvaged`]: the intact keys of a stopped member whose raft log or store is damaged.
+//! [`SalvagedStore`]: the intact keys of a stopped member whose raft log or store is damaged.
 //!
 //! The store is read in a temporary directory, like any stopped member (`stopped.rs`). If it is
 //! damaged, its intact rows are copied into a new engine there. The committed entries that can
@@ -20,7 +20,7 @@ use kat_core::replica::apply_remains;
 use kat_core::store::{self, Losses, Reader, Store, key_text};
 
 /// The intact keys of a damaged member, as a store that may lack acknowledged writes.
-pub struct Salvaged {
+pub struct SalvagedStore {
     pub reader: Reader,
     /// The damage, the revision of the store, and what may be missing, as text for the operator.
     pub warning: String,
@@ -30,13 +30,17 @@ pub struct Salvaged {
     _copy: TempDir,
 }
 
-impl Salvaged {
+impl SalvagedStore {
     /// Reads the newest usable store of a data directory, whose member does not open because of
     /// `refusal`. This blocks, and changes nothing there. The caller holds the lock.
     ///
     /// # Errors
     /// `refusal`, if nothing can be salvaged; or the temporary directory has no space.
-    pub fn open(dir: &Path, options: &store::Options, refusal: Report) -> Result<Salvaged, Report> {
+    pub fn open(
+        dir: &Path,
+        options: &store::Options,
+        refusal: Report,
+    ) -> Result<SalvagedStore, Report> {
         let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
         let is_damage = refusal.is_damage() || cause.contains("Input/output error");
         let place = fs::canonicalize(dir.join(MEMBER)).ok().filter(|_| is_damage);
@@ -72,7 +76,7 @@ impl Salvaged {
                         reader.applied().0
                     );
                     let loss = (!lost.is_empty()).then_some(refusal);
-                    return Ok(Salvaged { reader, warning, loss, _copy: copy });
+                    return Ok(SalvagedStore { reader, warning, loss, _copy: copy });
                 }
                 Err(why) if engine_failure(&Damage::Io(why.clone())).is(Kind::NO_SPACE) => {
                     return Err(no_room(copy.path().parent().unwrap_or(copy.path())));

@@ -29,7 +29,7 @@ const SAMPLES_MAX: u32 = 2000;
 
 /// The beginning of 2020, in milliseconds since 1970. An earlier wall-clock time comes from a clock
 /// that is not set yet, and says nothing about elapsed time.
-const CLOCK_MIN: i64 = 1_577_836_800_000;
+const WALL_CLOCK_MILLIS_MIN: i64 = 1_577_836_800_000;
 
 /// Samples of the store's revision over time, for periodic compaction, and the file that keeps
 /// them.
@@ -129,7 +129,8 @@ impl Samples {
             return None;
         }
         let written: i64 = written.parse().ok()?;
-        let stopped = if written < CLOCK_MIN { 0 } else { time_of_day.max(written) - written };
+        let stopped =
+            if written < WALL_CLOCK_MILLIS_MIN { 0 } else { time_of_day.max(written) - written };
         let sample = |line: Option<(&str, &str)>| {
             let (age, revision) = line?;
             Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))
@@ -181,20 +182,21 @@ mod tests {
     #[test]
     fn a_member_that_restarts_more_often_than_its_retention_compacts() {
         for (up, down) in [(1, 20), (50, 50), (350, 10), (990, 0), (200, 5000)] {
-            let longest = longest_history(up, down, |start, now| CLOCK_MIN + start + now);
+            let longest =
+                longest_history(up, down, |start, now| WALL_CLOCK_MILLIS_MIN + start + now);
             assert!(longest <= 1300 + up + down, "{up} {down}: {longest}");
         }
         let longest = longest_history(550, 50, |_, now| now);
         assert!(longest < 3000, "with a clock that begins at zero: {longest}");
         // The clock is set after the file was written, and before it is read.
         let file = Samples([(0, 17)].into()).encode(0, 7, 5000);
-        assert_eq!(Samples::decode(&file, 7, CLOCK_MIN).unwrap().0, [(0, 17)]);
+        assert_eq!(Samples::decode(&file, 7, WALL_CLOCK_MILLIS_MIN).unwrap().0, [(0, 17)]);
     }
 
     #[test]
     fn a_file_that_is_damaged_or_of_another_cluster_has_no_samples() {
-        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, CLOCK_MIN);
-        let read = Samples::decode(&text, 7, CLOCK_MIN + 100).unwrap();
+        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, WALL_CLOCK_MILLIS_MIN);
+        let read = Samples::decode(&text, 7, WALL_CLOCK_MILLIS_MIN + 100).unwrap();
         assert_eq!(read.0, [(-5130, 17), (-110, 90)]);
         assert!(Samples::decode(&text, 8, 1100).is_none());
         for at in 0..text.len() {

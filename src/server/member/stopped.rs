@@ -28,7 +28,7 @@ use kat_core::engine::Damage;
 use kat_core::engine::segments::SEALED;
 use kat_core::engine::{Panic, engine_failure};
 use kat_core::replica::{
-    Engines, Identity, LOADER, Options, Stopped, last_log_entry, read_stopped,
+    Engines, Identity, LOADER, Options, StoppedMemberData, last_log_entry, read_stopped,
 };
 use kat_core::store::Reader;
 use kat_proto::ids::{LogIndex, Term};
@@ -91,7 +91,7 @@ pub fn with_engines<T>(
         copy_anywhere(&place, &[LOG, STATE]).map_err(|why| disk("copy files of", &place, &why))?;
     let done = catch(|| work(&engines(copy.path())?));
     let done = done.unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
-    done.map_err(|report| about(report, copy.path(), &place))
+    done.map_err(|report| with_member_paths(report, copy.path(), &place))
 }
 
 /// Reads a member from a temporary copy that is made below `parent`.
@@ -101,7 +101,7 @@ fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMemb
     let path = copy.path().to_owned();
     let read =
         catch(|| read(copy, options)).unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
-    read.map_err(|report| about(report, &path, place))
+    read.map_err(|report| with_member_paths(report, &path, place))
 }
 
 /// Reports that the engine cannot write its temporary files.
@@ -114,7 +114,7 @@ pub(super) fn no_room(temporary: &Path) -> Report {
 fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
     let engines = engines(copy.path())?;
     let last = last_log_entry(&*engines.log).map_err(damaged)?;
-    let Stopped { reader, identity, term } =
+    let StoppedMemberData { reader, identity, term } =
         read_stopped(&engines, &options.store).map_err(|why| why.report(copy.path()))?;
     drop(engines);
     Ok(StoppedMember { reader, identity, last, term, _copy: copy })
@@ -137,7 +137,7 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 }
 
 /// Replaces the temporary copy's path in an error by the path of the member's own files.
-fn about(report: Report, copy: &Path, place: &Path) -> Report {
+fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
     let (copy, place) = (copy.display().to_string(), place.display().to_string());
     let why = report.why.map(|why| why.replace(&copy, &place));
     Report { what: report.what.replace(&copy, &place), why, ..report }

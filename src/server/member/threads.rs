@@ -1,18 +1,18 @@
 //! [`Threads`]: stops the threads of a member, also when its task is dropped with its runtime.
 
-use super::guard::Guard;
-use kat_core::replica::Running;
+use super::guard::FileGuard;
+use kat_core::replica::RunningMember;
 use kat_wire::api::Transport;
 
 /// The threads of an open member. Dropping this stops them, and blocks until the store is flushed.
-pub(super) struct Threads(Option<(Running, Guard, Transport)>);
+pub(super) struct Threads(Option<(RunningMember, FileGuard, Transport)>);
 
 impl Threads {
-    pub(super) fn new(running: Running, guard: Guard, peers: Transport) -> Threads {
+    pub(super) fn new(running: RunningMember, guard: FileGuard, peers: Transport) -> Threads {
         Threads(Some((running, guard, peers)))
     }
 
-    pub(super) fn guard(&self) -> &Guard {
+    pub(super) fn guard(&self) -> &FileGuard {
         &self.0.as_ref().expect("only the drop takes them").1
     }
 }

@@ -13,22 +13,22 @@ use tonic::Status;
 
 use kat_core::store::key_text;
 use kat_core::tasks::spawn_blocking;
-pub use kat_wire::api::By;
+pub use kat_wire::api::LoadGrouping;
 use kat_wire::api::{Client, Counts, Load, LoadEntry, LoadReport};
-use kat_wire::transport::{Answered, Transport};
+use kat_wire::transport::{MemberAnswer, Transport};
 
 /// The timeout for a member's load report. After it, the table is made without that member.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default number of rows in the result of `top`.
-const ROWS: usize = 20;
+const ROWS_DEFAULT: usize = 20;
 
 /// The arguments of the query `top`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
     /// The dimension by which calls are grouped into rows.
-    pub by: By,
+    pub by: LoadGrouping,
     /// The maximum number of rows; 20 by default.
     pub limit: Option<usize>,
 }
@@ -38,7 +38,7 @@ pub struct Arguments {
 #[serde(default, rename_all = "camelCase")]
 pub struct Top {
     /// The dimension by which calls are grouped into rows.
-    pub by: By,
+    pub by: LoadGrouping,
     /// The length of the measured period in seconds: 60, or less if all members have started since.
     pub seconds: f64,
     /// Whether a member had too many clients or keys to count all calls.
@@ -46,14 +46,14 @@ pub struct Top {
     /// The names of the members whose load is included.
     pub members: Vec<String>,
     /// The members whose load is not included.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<MissingMember>,
     /// The rows with the most work first.
     pub rows: Vec<Row>,
 }
 
 /// A member whose load is missing from the result of `top`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Missing {
+pub struct MissingMember {
     /// The member's name, or else its ID.
     pub member: String,
     /// The reason why the member's load is missing.
@@ -128,15 +128,15 @@ async fn blocking<T: Send + 'static>(
 /// One entry of a member's load report, with that member's name and the whole report.
 type Part<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
 
-fn merge(Arguments { by, limit }: Arguments, answers: &[Answered<LoadReport>]) -> Top {
+fn merge(Arguments { by, limit }: Arguments, answers: &[MemberAnswer<LoadReport>]) -> Top {
     let mut top = Top { by, ..Top::default() };
     let (mut parts, mut work) = (BTreeMap::<_, Vec<Part<'_>>>::new(), 0.0);
-    for Answered { member, name, answer } in answers {
+    for MemberAnswer { member, name, answer } in answers {
         let name = if name.is_empty() { member } else { name };
         let report = match answer {
             Ok(report) => report,
             Err(why) => {
-                top.missing.push(Missing { member: name.clone(), reason: why.to_string() });
+                top.missing.push(MissingMember { member: name.clone(), reason: why.to_string() });
                 continue;
             }
         };
@@ -145,14 +145,15 @@ fn merge(Arguments { by, limit }: Arguments, answers: &[Answered<LoadReport>]) -
         top.estimate |= report.is_estimate;
         work += report.work as f64;
         for entry in &report.entries {
-            let keys = (by != By::Client).then_some(subject(entry));
-            let client = matches!(by, By::Client | By::Watch).then_some(&entry.client);
+            let keys = (by != LoadGrouping::Client).then_some(subject(entry));
+            let client =
+                matches!(by, LoadGrouping::Client | LoadGrouping::Watch).then_some(&entry.client);
             parts.entry((keys, client)).or_default().push((entry, name.as_str(), report));
         }
     }
     top.rows = parts.values().filter_map(|parts| row(parts, work, top.estimate)).collect();
     top.rows.sort_by(|first, second| second.work_percent.total_cmp(&first.work_percent));
-    top.rows.truncate(limit.unwrap_or(ROWS));
+    top.rows.truncate(limit.unwrap_or(ROWS_DEFAULT));
     top
 }
 
@@ -207,12 +208,16 @@ fn rounded(number: f64) -> f64 {
     (number * 1000.0).round() / 1000.0
 }
 
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{LoadGrouping as By, MissingMember as Missing};
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kat_wire::transport::Unanswered;
+    use kat_wire::transport::QueryError;
 
-    fn answer(name: &str, seconds: f64, entries: &[(&str, &str, u64)]) -> Answered<LoadReport> {
+    fn answer(name: &str, seconds: f64, entries: &[(&str, &str, u64)]) -> MemberAnswer<LoadReport> {
         let entry = |(user, prefix, work): &(&str, &str, u64)| LoadEntry {
             op: "put".to_owned(),
             key: Some((*prefix).to_owned()),
@@ -226,7 +231,7 @@ mod tests {
             is_estimate: name == "lossy",
             entries: entries.iter().map(entry).collect(),
         };
-        Answered { member: "1f".to_owned(), name: name.to_owned(), answer: Ok(report) }
+        MemberAnswer { member: "1f".to_owned(), name: name.to_owned(), answer: Ok(report) }
     }
 
     #[test]
@@ -234,7 +239,7 @@ mod tests {
         let answers = [
             answer("a", 60.0, &[("web", "/x/", 25), ("job", "/x/", 30), ("job", "/y/", 10)]),
             answer("b", 10.0, &[("web", "/x/", 35)]),
-            Answered { answer: Err(Unanswered::Unsupported), ..answer("", 0.0, &[]) },
+            MemberAnswer { answer: Err(QueryError::Unsupported), ..answer("", 0.0, &[]) },
         ];
         let rows = |by| {
             let top = merge(Arguments { by, limit: None }, &answers);
@@ -245,14 +250,14 @@ mod tests {
             };
             top.rows.into_iter().map(line).collect::<Vec<_>>()
         };
-        assert_eq!(rows(By::Prefix), ["/x/ web 8/s 90%", "/y/ job 1/s 10%"]);
-        assert_eq!(rows(By::Client), ["/x/ web 7/s 60%", "/x/ job 2/s 40%"]);
+        assert_eq!(rows(LoadGrouping::Prefix), ["/x/ web 8/s 90%", "/y/ job 1/s 10%"]);
+        assert_eq!(rows(LoadGrouping::Client), ["/x/ web 7/s 60%", "/x/ job 2/s 40%"]);
     }
 
     #[test]
     fn an_estimate_of_one_member_marks_the_rows() {
         let exact = answer("a", 60.0, &[("web", "/x/", 2), ("web", "/y/", 1)]);
-        let arguments = Arguments { by: By::Prefix, limit: Some(1) };
+        let arguments = Arguments { by: LoadGrouping::Prefix, limit: Some(1) };
         let top = merge(arguments, &[exact, answer("lossy", 60.0, &[])]);
         assert!(top.estimate && top.rows[0].estimate && top.rows.len() == 1);
     }

@@ -29,7 +29,7 @@ use kat_wire::api::{FORMAT_QUERY, Transport, Version};
 /// How often the raft leader checks the version.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The timeout for a peer's version response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Registers the query with which a member asks the leader to check the version now.
 pub(crate) fn register(replica: &Replica, transport: &Transport) {
@@ -60,7 +60,7 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
     if reader.is_compatible() && reader.cluster_version().is_some() {
         return Ok(());
     }
-    let others = others(replica, peers).await;
+    let others = peer_versions(replica, peers).await;
     if reader.is_compatible() && others.iter().any(Option::is_none) {
         return Err(Unavailable::TimedOut.into());
     }
@@ -69,7 +69,9 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
     let format = newer_format(reader.format(), FORMAT, &formats);
-    let Some(version) = decide(now, target, &versions).or(now.filter(|_| format.is_some())) else {
+    let Some(version) =
+        next_cluster_version(now, target, &versions).or(now.filter(|_| format.is_some()))
+    else {
         return Ok(());
     };
     let (version, format) = (version.to_string(), format.unwrap_or_default());
@@ -81,11 +83,11 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
 
 /// Returns each peer's version and the newest store format that it supports; `None` for a peer that
 /// does not respond.
-async fn others(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
+async fn peer_versions(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
     let own = replica.identity().member.0;
     let members = replica.reader().members().into_iter().filter(|member| member.id != own);
     let ask = async |urls: Vec<String>| {
-        let answer = timeout(ANSWER_WITHIN, peers.version(&urls)).await.ok()?.ok()?;
+        let answer = timeout(RESPONSE_TIMEOUT, peers.version(&urls)).await.ok()?.ok()?;
         let format = answer.format.or(replica.reader().is_compatible().then_some(0))?;
         Some((Version::parse(&answer.server)?, format))
     };
@@ -100,7 +102,7 @@ fn newer_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
 }
 
 /// Returns the next cluster version, or `None` if the version stays as it is.
-fn decide(
+fn next_cluster_version(
     now: Option<Version>,
     downgrade: Option<Version>,
     others: &[Option<Version>],
@@ -120,12 +122,16 @@ mod tests {
     #[test]
     fn the_version_is_that_of_the_oldest_member() {
         let (own, old) = (Version::OWN, Version::OWN.before());
-        assert_eq!(decide(None, None, &[]), Some(own));
-        assert_eq!(decide(None, None, &[Some(own), old]), old);
-        assert_eq!(decide(None, None, &[Some(own), None]), Some(own));
-        assert_eq!(decide(old, None, &[Some(own), None]), None, "one does not answer");
-        assert_eq!(decide(old, None, &[Some(own), Some(own)]), Some(own));
-        assert_eq!(decide(Some(own), None, &[old]), None, "it never falls by itself");
+        assert_eq!(next_cluster_version(None, None, &[]), Some(own));
+        assert_eq!(next_cluster_version(None, None, &[Some(own), old]), old);
+        assert_eq!(next_cluster_version(None, None, &[Some(own), None]), Some(own));
+        assert_eq!(
+            next_cluster_version(old, None, &[Some(own), None]),
+            None,
+            "one does not answer"
+        );
+        assert_eq!(next_cluster_version(old, None, &[Some(own), Some(own)]), Some(own));
+        assert_eq!(next_cluster_version(Some(own), None, &[old]), None, "it never falls by itself");
     }
 
     #[test]
@@ -140,8 +146,8 @@ mod tests {
     #[test]
     fn a_downgrade_lowers_the_version_until_it_is_cancelled() {
         let (own, old) = (Some(Version::OWN), Version::OWN.before());
-        assert_eq!(decide(own, old, &[own]), old);
-        assert_eq!(decide(old, old, &[own]), None);
-        assert_eq!(decide(old, None, &[own]), own);
+        assert_eq!(next_cluster_version(own, old, &[own]), old);
+        assert_eq!(next_cluster_version(old, old, &[own]), None);
+        assert_eq!(next_cluster_version(old, None, &[own]), own);
     }
 }

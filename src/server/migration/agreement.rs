@@ -23,12 +23,12 @@ const SETTLE_FOR: Duration = Duration::from_secs(1);
 /// How often the voter and learner roles in the local member list are checked.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How often the roles in stock members' lists are checked while there is a learner.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const CORRECT_ROLES_EVERY: Duration = Duration::from_secs(10);
 
 /// Compares members, leases and users with the peers, and corrects wrongly listed roles. Never
 /// returns.
 pub(super) async fn watch(replica: &Replica, peers: &Transport) {
-    tokio::join!(compare(replica, peers), keep_roles(replica, peers));
+    tokio::join!(compare(replica, peers), keep_roles_correct(replica, peers));
 }
 
 async fn compare(replica: &Replica, peers: &Transport) {
@@ -62,14 +62,14 @@ async fn compare(replica: &Replica, peers: &Transport) {
     }
 }
 
-async fn keep_roles(replica: &Replica, peers: &Transport) {
+async fn keep_roles_correct(replica: &Replica, peers: &Transport) {
     let (reader, mut examined, mut next_question) = (replica.reader(), Vec::new(), Instant::now());
     loop {
         let (members, mislisted) = (reader.members(), reader.mislisted_members());
         let is_open = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
         let is_new = mislisted.iter().any(|id| !examined.contains(id));
         if is_open && (is_new || Instant::now() >= next_question) {
-            next_question = Instant::now() + ASK_EVERY;
+            next_question = Instant::now() + CORRECT_ROLES_EVERY;
             if let Err(why) = peers.correct_roles().await {
                 tracing::debug!(why = why.message(), "the roles cannot be corrected yet");
             }

@@ -11,9 +11,10 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use super::files::{
-    Files, GOING_BACK, MARGIN_BYTES, NEW_SNAP, QUOTA, WAL_DIR, remove, require_space, sync,
+    MARGIN_BYTES, MIGRATE_BACK_FILE, MigrationPaths, NEW_SNAP, QUOTA, WAL_DIR, remove,
+    require_space, sync,
 };
-use super::quota::{self, Excess};
+use super::quota::{self, QuotaExcess};
 use super::takeover;
 use crate::errors::{Failure, Kind, Report, damaged, disk};
 use crate::member::repair::{PEERS, RECORD, SCRUB};
@@ -22,7 +23,7 @@ use crate::member::{
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
-use kat_core::replica::stock::{Leaving, NoWayBack};
+use kat_core::replica::stock::{EtcdExport, NoWayBack};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
@@ -33,25 +34,25 @@ const PREALLOCATED_BYTES: u64 = 128 << 20;
 
 /// The result of `migrate back`: a member whose data directory was converted to etcd's format.
 #[derive(Debug)]
-pub struct Returned {
+pub struct RevertedMember {
     pub identity: Identity,
     pub cluster_version: Option<String>,
     /// The index of the last entry applied to the database; the WAL has all later entries.
     pub applied: LogIndex,
     pub wal_dir: PathBuf,
     /// The size of the database, if etcd needs a larger quota for it.
-    pub excess: Option<Excess>,
+    pub excess: Option<QuotaExcess>,
 }
 
 /// Converts a data directory back to etcd's format. Returns `None` if it was etcd's already. This
 /// blocks.
-pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>, Failure> {
+pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMember>, Failure> {
     refuse_node(data_dir).map_err(|_node| no_way_back(&NoWayBack::Finished))?;
-    let mut files = Files::new(data_dir, wal_dir);
-    if files.belongs_to_etcd() && !files.has(GOING_BACK) {
+    let mut files = MigrationPaths::new(data_dir, wal_dir);
+    if files.belongs_to_etcd() && !files.has(MIGRATE_BACK_FILE) {
         return Ok(None);
     }
-    if !files.has(LOG) && !files.has(GOING_BACK) {
+    if !files.has(LOG) && !files.has(MIGRATE_BACK_FILE) {
         let what = format!("{} holds no member", data_dir.display());
         return Err(Kind::NO_CLUSTER.report(what, "name etcd's --data-dir").into());
     }
@@ -70,7 +71,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>,
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
     if !files.has_database() || files.has(LOG) {
         let converted = with_engines(data_dir, |engines| {
-            convert(&files, &Leaving::new(engines).map_err(|why| no_way_back(&why))?)
+            convert(&files, &EtcdExport::new(engines).map_err(|why| no_way_back(&why))?)
         });
         // This discards etcd's files after a failure, and kat's after a success.
         let resumed = resume(&files);
@@ -84,7 +85,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>,
 }
 
 /// Writes etcd's database and WAL, and commits the conversion by exchanging `snap`.
-fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
+fn convert(files: &MigrationPaths, member: &EtcdExport) -> Result<RevertedMember, Report> {
     let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
         let what = format!("{} holds the WAL of another member", wal_dir.display());
@@ -100,7 +101,7 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     }
     require_space(member_dir, database + MARGIN_BYTES)?;
     let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
-    files.write(GOING_BACK, absolute.as_os_str().as_bytes())?;
+    files.write(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
     let (owner, snap) = (Owner::of(member_dir)?, files.path(NEW_SNAP));
     let (index, term) = member.position();
     owner.create_directory(&snap)?;
@@ -116,7 +117,13 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     correct_bitnami_files(member_dir, member.identity())?;
     marker::exchange_for(member_dir, NEW_SNAP).map_err(|why| disk("rename", &snap, &why))?;
     let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
-    Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
+    Ok(RevertedMember {
+        identity,
+        cluster_version,
+        applied: index,
+        wal_dir: wal_dir.clone(),
+        excess,
+    })
 }
 
 /// Corrects the files of Bitnami's script, which updates the member named in `member_id`, and
@@ -134,8 +141,8 @@ fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Re
 }
 
 /// Completes an interrupted `migrate back` that was committed, and discards one that was not.
-pub(super) fn resume(files: &Files) -> Result<(), Report> {
-    if !files.has(GOING_BACK) {
+pub(super) fn resume(files: &MigrationPaths) -> Result<(), Report> {
+    if !files.has(MIGRATE_BACK_FILE) {
         return Ok(());
     }
     if files.has_database() {
@@ -149,7 +156,7 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
         files.remove_old()?;
     } else {
         // The command may have seen the directory under another path than the member does.
-        let written = files.read_path(GOING_BACK);
+        let written = files.read_path(MIGRATE_BACK_FILE);
         for wal_dir in written.iter().flat_map(|it| [it, &files.wal_dir]).filter(|it| it.is_dir()) {
             remove(&wal_dir.join(WAL_FILE))?;
             sync(wal_dir)?;
@@ -159,7 +166,7 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
     }
     remove(&files.path(NEW_SNAP))?;
     sync(&files.member_dir)?;
-    remove(&files.path(GOING_BACK))?;
+    remove(&files.path(MIGRATE_BACK_FILE))?;
     sync(&files.member_dir)
 }
 

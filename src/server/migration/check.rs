@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::files::{Files, require_space};
+use super::files::{MigrationPaths, require_space};
 use super::others::{self, TlsFiles};
-use super::plan::{Plan, seconds};
+use super::plan::{TakeoverPlan, estimate_takeover_seconds};
 use crate::errors::{Failure, Kind, Report};
 use crate::member::{LOG, catch, transport};
 use kat_core::engine::free_bytes;
@@ -15,7 +15,7 @@ use kat_wire::transport::Program;
 
 /// The result of `migrate check` for an etcd data directory that kat can take over.
 #[derive(Debug)]
-pub struct Checked {
+pub struct TakeoverCheck {
     pub identity: Identity,
     pub cluster_version: Option<String>,
     /// The revision of the database. The WAL may have later writes.
@@ -35,11 +35,11 @@ pub async fn check(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     tls: &TlsFiles,
-) -> Result<Checked, Failure> {
+) -> Result<TakeoverCheck, Failure> {
     // The member's `--max-learners` is unknown here, and affects only the list of other members.
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
-    let Some(plan) = reading(|| Plan::read(data_dir, wal_dir, limits))? else {
-        let (what, fix) = match Files::new(data_dir, wal_dir).has(LOG) {
+    let Some(plan) = catch_read_panic(|| TakeoverPlan::read(data_dir, wal_dir, limits))? else {
+        let (what, fix) = match MigrationPaths::new(data_dir, wal_dir).has(LOG) {
             true => ("belongs to kat already", "there is nothing to take over"),
             false => {
                 ("holds no database of etcd", "name etcd's --data-dir, which contains member/")
@@ -49,9 +49,9 @@ pub async fn check(
     };
     // Without TLS files, members that use TLS are reported as not responding.
     let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
-    let others = others::ask(&plan, &transport(tls.transpose()?, None)?).await?;
-    let (imported, row_bytes) = reading(|| plan.measure())?;
-    let (disk_bytes, member_dir) = (plan.space(row_bytes), &plan.files.member_dir);
+    let others = others::query_peer_programs(&plan, &transport(tls.transpose()?, None)?).await?;
+    let (imported, row_bytes) = catch_read_panic(|| plan.measure())?;
+    let (disk_bytes, member_dir) = (plan.needed_disk_bytes(row_bytes), &plan.files.member_dir);
     require_space(member_dir, disk_bytes)?;
     let name = |program| match program {
         Program::Stock(version) => format!("etcd {version}"),
@@ -59,19 +59,22 @@ pub async fn check(
     };
     let others =
         others.into_iter().map(|(it, program)| (MemberId(it.id), it.name, program.map(name)));
-    Ok(Checked {
+    Ok(TakeoverCheck {
         identity: plan.takeover.identity(),
         cluster_version: plan.takeover.cluster_version().cloned(),
         revision: imported.revision,
         disk_bytes,
         free_bytes: free_bytes(member_dir),
-        seconds: seconds(row_bytes + plan.takeover.log_bytes(), imported.versions),
+        seconds: estimate_takeover_seconds(
+            row_bytes + plan.takeover.log_bytes(),
+            imported.versions,
+        ),
         others: others.collect(),
     })
 }
 
 /// Runs `work`, and turns a panic into an error, because etcd's files may be damaged in any way.
-fn reading<T>(work: impl FnOnce() -> Result<T, Report>) -> Result<T, Report> {
+fn catch_read_panic<T>(work: impl FnOnce() -> Result<T, Report>) -> Result<T, Report> {
     catch(work).unwrap_or_else(|why| {
         let fix = "nothing was changed: check that etcd itself starts on this directory";
         Err(Kind::TAKEOVER.report("cannot read the files of etcd", fix).because(why))

@@ -15,12 +15,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::files::{DIVERGED, Files, QUOTA, WAL_DIR, diverged, remove};
+use super::files::{DIVERGED, MigrationPaths, QUOTA, WAL_DIR, diverged, remove};
 use super::{agreement, quota};
 use crate::errors::Report;
 use crate::member::{cannot_catch_up, raise_corrupt};
 use kat_core::replica::Replica;
-use kat_core::store::Hashed;
+use kat_core::store::KvHash;
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::MemberId;
 use kat_upkeep::hashes::{self, majority, others};
@@ -48,11 +48,11 @@ pub(crate) async fn supervise(
 ) -> Report {
     tokio::select! {
         report = cannot_catch_up(peers) => report,
-        report = follow_phase(replica, peers, Files::new(data_dir, wal_dir)) => report,
+        report = follow_phase(replica, peers, MigrationPaths::new(data_dir, wal_dir)) => report,
     }
 }
 
-async fn follow_phase(replica: &Replica, peers: &Transport, files: Files) -> Report {
+async fn follow_phase(replica: &Replica, peers: &Transport, files: MigrationPaths) -> Report {
     let event = "migration_phase";
     let wal = files.pin_wal();
     if replica.reader().is_compatible() {
@@ -129,14 +129,14 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
             }
             None => continue,
         };
-        let mut hashes = ask(replica, peers, own).await;
+        let mut hashes = query_peer_hashes(replica, peers, own).await;
         if hashes.values().any(|hash| *hash != own.hash) && !has_keys(replica, own.revision).await {
             hashes.clear();
         }
         if hashes.is_empty() && own.revision != compacted {
             next_scan = Instant::now() + COMPARE_AGAIN_AFTER;
         }
-        if let Err(why) = act(replica, peers, own, &hashes).await {
+        if let Err(why) = act_on_comparison(replica, peers, own, &hashes).await {
             return why;
         }
     }
@@ -169,7 +169,11 @@ async fn check_versions(replica: &Replica, peers: &Transport) {
 
 /// Returns the peers' hashes that are comparable with `own`. A differing hash counts only if the
 /// peer has returned it twice.
-async fn ask(replica: &Replica, peers: &Transport, own: Hashed) -> BTreeMap<MemberId, u32> {
+async fn query_peer_hashes(
+    replica: &Replica,
+    peers: &Transport,
+    own: KvHash,
+) -> BTreeMap<MemberId, u32> {
     let answers = join_all(others(replica).into_iter().map(async |member| {
         let (mut attempts, mut previous) = (0, None);
         let accept = |answer: hashes::Answer| {
@@ -187,10 +191,10 @@ async fn ask(replica: &Replica, peers: &Transport, own: Hashed) -> BTreeMap<Memb
 
 /// Logs the result of a hash comparison, or raises the `CORRUPT` alarm. An error means that this
 /// member has diverged and must stop.
-async fn act(
+async fn act_on_comparison(
     replica: &Replica,
     peers: &Transport,
-    own: Hashed,
+    own: KvHash,
     hashes: &BTreeMap<MemberId, u32>,
 ) -> Result<(), String> {
     let (revision, voters, id) =

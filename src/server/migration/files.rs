@@ -1,4 +1,4 @@
-//! [`Files`]: the paths that a migration uses in a data directory.
+//! [`MigrationPaths`]: the paths that a migration uses in a data directory.
 
 use std::ffi::OsString;
 use std::fs;
@@ -21,7 +21,7 @@ pub(super) const OLD_WAL: &str = "wal.imported";
 /// The staged `snap` directory of `migrate back`; after the exchange, kat's marker has this name.
 pub(super) const NEW_SNAP: &str = "snap.back";
 /// The file that exists while `migrate back` is incomplete. It holds the directory of the new WAL.
-pub(super) const GOING_BACK: &str = "back";
+pub(super) const MIGRATE_BACK_FILE: &str = "back";
 /// The file that holds a member's `--wal-dir` in the compatible phase, for `migrate back`.
 pub(super) const WAL_DIR: &str = "wal-dir";
 /// The file that holds a member's quota in bytes in the compatible phase, for `migrate back`.
@@ -34,17 +34,17 @@ pub(super) const MARGIN_BYTES: u64 = 32 << 20;
 
 /// The member directory and the WAL directory that a migration works in.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
+pub(super) struct MigrationPaths {
     pub(super) member_dir: PathBuf,
     /// etcd's `--wal-dir`, or its default.
     pub(super) wal_dir: PathBuf,
 }
 
-impl Files {
-    pub(super) fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Files {
+impl MigrationPaths {
+    pub(super) fn new(data_dir: &Path, wal_dir: Option<&Path>) -> MigrationPaths {
         let member_dir = data_dir.join(MEMBER);
         let wal_dir = wal_dir.map_or_else(|| member_dir.join(WAL), Path::to_owned);
-        Files { member_dir, wal_dir }
+        MigrationPaths { member_dir, wal_dir }
     }
 
     /// Pins etcd's WAL directory, unless it is the plain `member/wal`, which a takeover renames.
@@ -70,7 +70,7 @@ impl Files {
     /// Returns whether the directory belongs to etcd. kat's files beside etcd's must then be left
     /// from an interrupted conversion: without the sign of one, nothing may be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
-        self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(GOING_BACK))
+        self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(MIGRATE_BACK_FILE))
     }
 
     /// Reads a file that holds a path.

@@ -35,11 +35,15 @@ mod quota;
 mod releases;
 mod takeover;
 
-pub use back::{Returned, back};
-pub use check::{Checked, check};
+pub use back::{RevertedMember, back};
+pub use check::{TakeoverCheck, check};
 pub(super) use comparison::supervise;
 pub use others::TlsFiles;
 pub(super) use others::{is_compatible, silent_members};
-pub(super) use plan::Plan;
-pub use quota::Excess;
+pub(super) use plan::TakeoverPlan;
+pub use quota::QuotaExcess;
 pub(super) use takeover::{remember_wal_dir, take_over};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{QuotaExcess as Excess, RevertedMember as Returned, TakeoverCheck as Checked};

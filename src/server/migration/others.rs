@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::plan::Plan;
+use super::plan::TakeoverPlan;
 use crate::errors::{Kind, Report};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
@@ -14,7 +14,7 @@ use kat_wire::net::tls::{ClientTls, TlsOptions};
 use kat_wire::transport::{Program, Transport, check_stock_version, overwrites_role};
 
 /// The timeout for a peer's response. A peer that is being taken over itself does not respond.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The CA, certificate and key files with which a command connects over TLS.
 #[derive(Clone, Debug, Default)]
@@ -42,14 +42,17 @@ impl TlsFiles {
 }
 
 /// A peer, and the program that it runs if it has responded.
-pub(super) type Other = (Member, Option<Program>);
+pub(super) type PeerProgram = (Member, Option<Program>);
 
 /// Queries the peers for their programs, and refuses a cluster that kat cannot be a member of.
-pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>, Report> {
+pub(super) async fn query_peer_programs(
+    plan: &TakeoverPlan,
+    transport: &Transport,
+) -> Result<Vec<PeerProgram>, Report> {
     let own = plan.takeover.identity().member.0;
     let members = plan.takeover.members().into_iter().filter(|member| member.id != own);
     let others = join_all(members.map(async |member| {
-        let answer = timeout(ANSWER_WITHIN, transport.version(&member.peer_ur_ls)).await;
+        let answer = timeout(RESPONSE_TIMEOUT, transport.version(&member.peer_ur_ls)).await;
         (member, answer.ok().and_then(Result::ok).map(Program::from))
     }))
     .await;
@@ -92,14 +95,14 @@ fn check_program(
 /// unless kat can correct that. kat and etcd would decide differently on a promotion or a new
 /// learner.
 async fn check_roles(
-    plan: &Plan,
+    plan: &TakeoverPlan,
     transport: &Transport,
     stock: &Member,
     version: &str,
 ) -> Result<(), Report> {
     let is_lasting = |member: &&Member| member.is_learner || !overwrites_role(version);
     for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
-        let asking = timeout(ANSWER_WITHIN, transport.members_and_program(&stock.peer_ur_ls));
+        let asking = timeout(RESPONSE_TIMEOUT, transport.members_and_program(&stock.peer_ur_ls));
         let Ok(Ok((list, _))) = asking.await else { continue };
         let is_as_listed = |it: &Member| (it.id, it.is_learner) == (*id, *is_learner);
         // A later entry may have changed its role.
@@ -129,10 +132,10 @@ async fn check_roles(
 /// Checks the other members, and returns them if none has answered. A restored directory has no
 /// cluster yet that could answer.
 pub(crate) async fn silent_members(
-    plan: &Plan,
+    plan: &TakeoverPlan,
     transport: &Transport,
 ) -> Result<Option<Vec<Member>>, Report> {
-    let others = ask(plan, transport).await?;
+    let others = query_peer_programs(plan, transport).await?;
     let are_silent = !plan.is_restored && others.iter().all(|(_, program)| program.is_none());
     Ok(are_silent.then(|| others.into_iter().map(|(member, _)| member).collect()))
 }
@@ -140,16 +143,20 @@ pub(crate) async fn silent_members(
 /// Checks the other members, and returns whether this member starts in the compatible phase. A
 /// restored directory starts in the finished phase, unless a peer runs stock etcd or is in the
 /// compatible phase.
-pub(crate) async fn is_compatible(plan: &Plan, transport: &Transport) -> Result<bool, Report> {
-    let others = ask(plan, transport).await?;
+pub(crate) async fn is_compatible(
+    plan: &TakeoverPlan,
+    transport: &Transport,
+) -> Result<bool, Report> {
+    let others = query_peer_programs(plan, transport).await?;
     if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
         plan.stock_release.set(release).ok();
     }
     Ok(begins_compatible(plan.is_restored, &others))
 }
 
-fn begins_compatible(is_restored: bool, others: &[Other]) -> bool {
-    let is_mixed = |(_, it): &Other| matches!(it, Some(Program::Stock(_) | Program::Compatible));
+fn begins_compatible(is_restored: bool, others: &[PeerProgram]) -> bool {
+    let is_mixed =
+        |(_, it): &PeerProgram| matches!(it, Some(Program::Stock(_) | Program::Compatible));
     !is_restored || others.iter().any(is_mixed)
 }
 

@@ -1,4 +1,4 @@
-//! [`Plan`]: the files of a stopped etcd, locked and verified. Making one changes nothing.
+//! [`TakeoverPlan`]: the files of a stopped etcd, locked and verified. Making one changes nothing.
 
 use std::fs::File;
 use std::io;
@@ -8,35 +8,37 @@ use std::sync::OnceLock;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 
-use super::files::{Files, MARGIN_BYTES, require_space};
+use super::files::{MARGIN_BYTES, MigrationPaths, require_space};
 use crate::errors::{Kind, Report, disk, quoted};
 use crate::member::{DATABASE, SNAP, WAL, wal_files};
 use kat_core::engine::free_bytes;
 use kat_core::replica::Identity;
-use kat_core::replica::stock::{Base, EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_base};
-use kat_core::store::Imported;
-use kat_core::store::stock::{self, Facts, Limits, Release, Review, Unreadable};
+use kat_core::replica::stock::{
+    EtcdLog, SNAP_BYTES_MAX, SnapMembership, Takeover, TakeoverError, read_base,
+};
+use kat_core::store::ImportSummary;
+use kat_core::store::stock::{self, EtcdMetadata, Limits, Release, UnreadableEtcdData, WalReview};
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::small_file;
 use kat_proto::units::size;
 use kat_wire::net::version::Version;
 
 /// The oldest etcd release whose data directory can be taken over.
-const OLDEST: &str = "3.4";
+const OLDEST_ETCD_VERSION: &str = "3.4";
 
 /// The advice for a member whose files are damaged.
-const REPLACE: &str = "nothing was changed. Start etcd on this directory. If it serves, keep the \
+const DAMAGE_ADVICE: &str = "nothing was changed. Start etcd on this directory. If it serves, keep the \
                        member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
                        etcd does not start and the other members have a quorum, remove this \
                        member, and add it again with a new directory";
 
 /// The locked and verified files of a stopped stock etcd member, ready for a takeover.
-pub(crate) struct Plan {
-    pub(super) files: Files,
+pub(crate) struct TakeoverPlan {
+    pub(super) files: MigrationPaths,
     /// The newest bbolt database file. The field `takeover` holds the WAL files, with their locks.
     pub(super) database: File,
     pub(super) database_bytes: u64,
-    pub(super) facts: Facts,
+    pub(super) facts: EtcdMetadata,
     pub(super) takeover: Takeover<File>,
     /// Whether a restore has written the files, and etcd has not served from them.
     pub(super) is_restored: bool,
@@ -45,14 +47,14 @@ pub(crate) struct Plan {
     _locked_database: File,
 }
 
-impl Plan {
+impl TakeoverPlan {
     /// Reads a data directory; `None` if it does not belong to stock etcd. This blocks.
     pub(crate) fn read(
         data_dir: &Path,
         wal_dir: Option<&Path>,
         limits: Limits,
-    ) -> Result<Option<Plan>, Report> {
-        let files = Files::new(data_dir, wal_dir);
+    ) -> Result<Option<TakeoverPlan>, Report> {
+        let files = MigrationPaths::new(data_dir, wal_dir);
         if !files.belongs_to_etcd() {
             return Ok(None);
         }
@@ -71,14 +73,16 @@ impl Plan {
             // etcd 3.4's restore leaves the old cluster's term and members in the database.
             needs_roster = facts.term != term;
             if facts.index != index {
-                return Err(unfit(Unfit::Damaged("it does not belong to the database".to_owned())));
+                return Err(takeover_refusal(TakeoverError::Damaged(
+                    "it does not belong to the database".to_owned(),
+                )));
             }
             facts.term = term;
         }
         let base = find_base(&files, &log, needs_roster)?;
-        let takeover = Takeover::new(log, &mut facts, base, limits).map_err(unfit)?;
+        let takeover = Takeover::new(log, &mut facts, base, limits).map_err(takeover_refusal)?;
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
-        let mut plan = Plan {
+        let mut plan = TakeoverPlan {
             files,
             database,
             database_bytes,
@@ -90,9 +94,12 @@ impl Plan {
         };
         if !is_restored {
             plan.check_state()?;
-            let review = Review::new(&plan.database, plan.facts.cluster_version.as_ref());
+            let review = WalReview::new(&plan.database, plan.facts.cluster_version.as_ref());
             let mut review = review.map_err(bad_database)?;
-            super::releases::check(plan.takeover.review(&mut review).map_err(unfit)?, &review)?;
+            super::releases::check(
+                plan.takeover.review(&mut review).map_err(takeover_refusal)?,
+                &review,
+            )?;
         }
         Ok(Some(plan))
     }
@@ -105,7 +112,7 @@ impl Plan {
     /// Refuses versions and states in which kat and etcd could apply entries differently.
     fn check_state(&self) -> Result<(), Report> {
         let storage = self.facts.storage.map(|(major, minor)| format!("{major}.{minor}"));
-        let is_known = |it| Version::parse(OLDEST) <= it && it <= Some(Version::OWN);
+        let is_known = |it| Version::parse(OLDEST_ETCD_VERSION) <= it && it <= Some(Version::OWN);
         let mut versions = self.takeover.cluster_version().into_iter().chain(&storage);
         // etcd sets 3.0.0 until it knows the versions of all members.
         let unknown = versions.find(|it| *it != "3.0.0" && !is_known(Version::parse(it)));
@@ -126,12 +133,12 @@ impl Plan {
 
     /// Reads the whole database as the takeover does. Returns its summary and its rows' total
     /// bytes.
-    pub(super) fn measure(&self) -> Result<(Imported, u64), Report> {
+    pub(super) fn measure(&self) -> Result<(ImportSummary, u64), Report> {
         stock::measure(&self.database, self.takeover.source()).map_err(bad_database)
     }
 
     /// Returns the free disk space, in bytes, that the takeover of `row_bytes` of rows needs.
-    pub(super) fn space(&self, row_bytes: u64) -> u64 {
+    pub(super) fn needed_disk_bytes(&self, row_bytes: u64) -> u64 {
         // The log is written to a WAL first, and then to tables.
         row_bytes + row_bytes / 10 + 2 * self.takeover.log_bytes() + MARGIN_BYTES
     }
@@ -139,11 +146,11 @@ impl Plan {
     /// Refuses a takeover for which the disk has too little free space.
     pub(super) fn check_space(&self) -> Result<(), Report> {
         let directory = &self.files.member_dir;
-        if free_bytes(directory) >= self.space(self.database_bytes) {
+        if free_bytes(directory) >= self.needed_disk_bytes(self.database_bytes) {
             return Ok(());
         }
         // Much of the file may be free pages.
-        require_space(directory, self.space(self.measure()?.1))
+        require_space(directory, self.needed_disk_bytes(self.measure()?.1))
     }
 }
 
@@ -151,12 +158,17 @@ fn open(path: &Path) -> Result<File, Report> {
     File::open(path).map_err(|why| disk("read", path, &why))
 }
 
-fn lock(files: &Files, file: &File, take: fn(&File) -> Result<(), Errno>) -> Result<(), Report> {
+fn lock(
+    files: &MigrationPaths,
+    file: &File,
+    take: fn(&File) -> Result<(), Errno>,
+) -> Result<(), Report> {
     match take(file) {
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
             let what = format!("etcd is running on {}", files.member_dir.display());
             let bytes = files.path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
-            let (needed, seconds) = (size(bytes + bytes / 10 + MARGIN_BYTES), seconds(bytes, 0));
+            let (needed, seconds) =
+                (size(bytes + bytes / 10 + MARGIN_BYTES), estimate_takeover_seconds(bytes, 0));
             let why = format!(
                 "its files are locked. By the size of its database, a takeover needs up to \
                  {needed} of disk and roughly {seconds} s"
@@ -168,13 +180,13 @@ fn lock(files: &Files, file: &File, take: fn(&File) -> Result<(), Errno>) -> Res
 }
 
 /// Estimates the seconds from the start of a takeover to the first read, for two cores and an SSD.
-pub(super) fn seconds(row_bytes: u64, key_versions: u64) -> u64 {
+pub(super) fn estimate_takeover_seconds(row_bytes: u64, key_versions: u64) -> u64 {
     const BYTES_PER_SECOND: u64 = 200 << 20;
     const VERSIONS_PER_SECOND: u64 = 400_000;
     1 + row_bytes / BYTES_PER_SECOND + key_versions / VERSIONS_PER_SECOND
 }
 
-fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
+fn read_log(files: &MigrationPaths) -> Result<EtcdLog<File>, Report> {
     let read = |directory: &Path| {
         let paths = wal_files(directory).map_err(|why| disk("read", directory, &why))?;
         if paths.is_empty() {
@@ -198,7 +210,7 @@ fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
 
 /// Returns the advice for a database without a WAL. A restore writes a `.snap` file beside it, and
 /// etcd does so only after many writes.
-fn without_log(files: &Files) -> String {
+fn without_log(files: &MigrationPaths) -> String {
     let wal_dir = "give the same --wal-dir as to etcd or to etcdutl snapshot restore, and check \
                    that its volume is mounted";
     let mut entries = files.path(SNAP).read_dir().into_iter().flatten().flatten();
@@ -218,7 +230,10 @@ fn without_log(files: &Files) -> String {
 }
 
 /// Locks and reads the files of a WAL.
-fn read_files(files: &Files, paths: &[PathBuf]) -> Result<Result<EtcdLog<File>, Unfit>, Report> {
+fn read_files(
+    files: &MigrationPaths,
+    paths: &[PathBuf],
+) -> Result<Result<EtcdLog<File>, TakeoverError>, Report> {
     let mut opened = Vec::new();
     for path in paths {
         let file = open(path)?;
@@ -230,7 +245,7 @@ fn read_files(files: &Files, paths: &[PathBuf]) -> Result<Result<EtcdLog<File>, 
 
 /// Reports a WAL that cannot be read. If the files after the damage begin before a snapshot, the
 /// member needs no older ones.
-fn blame_old_files(files: &Files, paths: &[PathBuf], why: Unfit) -> Report {
+fn blame_old_files(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
     let text = why.to_string();
     let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
     let is_enough = |first: &usize| {
@@ -242,13 +257,13 @@ fn blame_old_files(files: &Files, paths: &[PathBuf], why: Unfit) -> Report {
     };
     // A gap between two files shows in the later one.
     let mut candidates = damaged.into_iter().flat_map(|at| [at, at + 1]).filter(|at| *at > 0);
-    let Some(first) = candidates.find(is_enough) else { return unfit(why) };
+    let Some(first) = candidates.find(is_enough) else { return takeover_refusal(why) };
     let fix = format!(
         "nothing was changed. A snapshot holds the entries of the WAL files before {}: move those \
          files to another directory, and try again",
         paths[first].display()
     );
-    Report { fix, ..unfit(why) }
+    Report { fix, ..takeover_refusal(why) }
 }
 
 /// Returns the index in the name of a WAL file.
@@ -258,7 +273,10 @@ fn first_index(path: &Path) -> Option<u64> {
 
 /// Opens etcd's database. If etcd died while it installed a snapshot, opens the snapshot's
 /// database.
-fn open_database(files: &Files, newest: Option<(LogIndex, Term)>) -> Result<(File, Facts), Report> {
+fn open_database(
+    files: &MigrationPaths,
+    newest: Option<(LogIndex, Term)>,
+) -> Result<(File, EtcdMetadata), Report> {
     let inspect = |path: &Path| {
         let file = open(path)?;
         let facts = stock::inspect(&file).map_err(|why| match why.kind() {
@@ -275,62 +293,70 @@ fn open_database(files: &Files, newest: Option<(LogIndex, Term)>) -> Result<(Fil
     if !path.exists() {
         let why = format!("the WAL has a snapshot of entry {index}, the database {}", facts.index);
         let what = format!("{} is missing", path.display());
-        return Err(Kind::TAKEOVER.report(what.clone(), REPLACE).because(format!("{what}: {why}")));
+        return Err(Kind::TAKEOVER
+            .report(what.clone(), DAMAGE_ADVICE)
+            .because(format!("{what}: {why}")));
     }
     inspect(&path)
 }
 
 /// Reads the newest `.snap` file that is intact. Without one, the WAL must have every entry.
-fn find_base(files: &Files, log: &EtcdLog<File>, needs_roster: bool) -> Result<Base, Report> {
+fn find_base(
+    files: &MigrationPaths,
+    log: &EtcdLog<File>,
+    needs_roster: bool,
+) -> Result<SnapMembership, Report> {
     for (index, term) in log.snapshots() {
         let path = files.path(SNAP).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
         if path.metadata().is_ok_and(|metadata| metadata.len() > SNAP_BYTES_MAX) {
             if needs_roster {
-                return Err(unfit(Unfit::V2Data));
+                return Err(takeover_refusal(TakeoverError::V2Data));
             }
             continue;
         }
         let file = small_file::read(&path, SNAP_BYTES_MAX);
         match file.map(|bytes| read_base(index, bytes.into(), needs_roster)) {
             Ok(Ok(base)) => return Ok(base),
-            Ok(Err(Unreadable::V2Data)) => return Err(unfit(Unfit::V2Data)),
+            Ok(Err(UnreadableEtcdData::V2Data)) => {
+                return Err(takeover_refusal(TakeoverError::V2Data));
+            }
             Err(why) if why.kind() != io::ErrorKind::NotFound => {
                 return Err(disk("read", &path, &why));
             }
             // As in etcd, fall back to an older snapshot.
-            Ok(Err(Unreadable::Malformed(_))) | Err(_) => {}
+            Ok(Err(UnreadableEtcdData::Malformed(_))) | Err(_) => {}
         }
     }
-    Ok(Base::empty(needs_roster))
+    Ok(SnapMembership::empty(needs_roster))
 }
 
-pub(super) fn unfit(why: Unfit) -> Report {
+pub(super) fn takeover_refusal(why: TakeoverError) -> Report {
     let fix = match why {
-        Unfit::Damaged(_) => REPLACE,
-        Unfit::V2Data => {
+        TakeoverError::Damaged(_) => DAMAGE_ADVICE,
+        TakeoverError::V2Data => {
             "nothing was changed. Move the keys of the v2 API to v3 and delete them, and let etcd \
              write a snapshot (--snapshot-count)"
         }
-        Unfit::Entry(..) => {
+        TakeoverError::Entry(..) => {
             "nothing was changed. Start etcd, so that it applies the entry, stop it with SIGTERM, \
              and try again"
         }
-        Unfit::Strangers(_) => {
+        TakeoverError::Strangers(_) => {
             "nothing was changed. These are leftovers of an earlier cluster, and have no vote. \
              Start etcd, run `etcdctl member remove ID` for each through this member, and try again"
         }
-        Unfit::UnlistedVoter(_) => {
+        TakeoverError::UnlistedVoter(_) => {
             "nothing was changed. etcd cannot remove that voter: restore a snapshot of the \
              cluster with `etcdutl snapshot restore`, and start kat on the result"
         }
-        Unfit::OpenPromotion => {
+        TakeoverError::OpenPromotion => {
             "nothing was changed. Start etcd, write any key, stop it with SIGTERM, and try again"
         }
-        Unfit::Io(_) => "nothing was changed: check the file system, and try again",
+        TakeoverError::Io(_) => "nothing was changed: check the file system, and try again",
     };
     Kind::TAKEOVER.report("cannot take over the data directory of etcd", fix).because(why)
 }
 
 pub(super) fn bad_database(why: impl std::fmt::Display) -> Report {
-    Kind::TAKEOVER.report("etcd's database cannot be read", REPLACE).because(why)
+    Kind::TAKEOVER.report("etcd's database cannot be read", DAMAGE_ADVICE).because(why)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::{Files, QUOTA};
+use super::files::{MigrationPaths, QUOTA};
 use crate::errors::Report;
 use kat_core::replica::Replica;
 use kat_core::store::Sizes;
@@ -26,17 +26,17 @@ const WARN_EVERY: Duration = Duration::from_secs(3600);
 
 /// The sizes of an etcd database and its quota, when less than a tenth of the quota is free.
 #[derive(Debug)]
-pub struct Excess {
+pub struct QuotaExcess {
     database: u64,
     quota: u64,
 }
 
-impl Excess {
+impl QuotaExcess {
     /// Returns the excess if `database` bytes exceed nine tenths of `quota`. A negative quota is no
     /// limit.
-    fn of(database: u64, quota: i64) -> Option<Excess> {
+    fn of(database: u64, quota: i64) -> Option<QuotaExcess> {
         let quota = u64::try_from(quota).ok()?;
-        (database > quota - quota / 10).then_some(Excess { database, quota })
+        (database > quota - quota / 10).then_some(QuotaExcess { database, quota })
     }
 
     /// Returns a quota that leaves room for writes, in whole MiB.
@@ -45,7 +45,7 @@ impl Excess {
     }
 }
 
-impl fmt::Display for Excess {
+impl fmt::Display for QuotaExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (database, quota, needed) =
             (size(self.database), size(self.quota), self.needed_quota());
@@ -59,17 +59,17 @@ impl fmt::Display for Excess {
 }
 
 /// Compares the size of a new database with the quota that the member last ran with.
-pub(super) fn check(files: &Files, database: u64) -> Option<Excess> {
-    Excess::of(database, recorded(files).unwrap_or(QUOTA_DEFAULT))
+pub(super) fn check(files: &MigrationPaths, database: u64) -> Option<QuotaExcess> {
+    QuotaExcess::of(database, recorded(files).unwrap_or(QUOTA_DEFAULT))
 }
 
-fn recorded(files: &Files) -> Option<i64> {
+fn recorded(files: &MigrationPaths) -> Option<i64> {
     small_file::read_text(files.path(QUOTA), CONFIG_BYTES_MAX).ok()?.trim().parse().ok()
 }
 
 /// Records the quota for `migrate back`, and warns while the store is near the quota. Never
 /// returns.
-pub(super) async fn watch(replica: &Replica, files: &Files) {
+pub(super) async fn watch(replica: &Replica, files: &MigrationPaths) {
     let (files, quota) = (files.clone(), replica.reader().sizes().quota);
     let record = move || match recorded(&files).unwrap_or(QUOTA_DEFAULT) == quota {
         true => Ok(()),
@@ -81,7 +81,7 @@ pub(super) async fn watch(replica: &Replica, files: &Files) {
     loop {
         let Sizes { in_use, quota, .. } = replica.reader().sizes();
         let rows = in_use.unsigned_abs();
-        let Some(excess) = Excess::of(rows + rows / 4, quota) else {
+        let Some(excess) = QuotaExcess::of(rows + rows / 4, quota) else {
             sleep(CHECK_EVERY).await;
             continue;
         };
@@ -97,11 +97,11 @@ mod tests {
 
     #[test]
     fn the_advised_quota_is_enough() {
-        assert!(Excess::of(90 << 20, 100 << 20).is_none());
-        assert!(Excess::of(u64::MAX / 2, -1).is_none());
+        assert!(QuotaExcess::of(90 << 20, 100 << 20).is_none());
+        assert!(QuotaExcess::of(u64::MAX / 2, -1).is_none());
         for database in [91 << 20, 100 << 20, 5 << 30] {
-            let needed = Excess::of(database, 100 << 20).unwrap().needed_quota();
-            assert!(Excess::of(database, needed.try_into().unwrap()).is_none(), "{database}");
+            let needed = QuotaExcess::of(database, 100 << 20).unwrap().needed_quota();
+            assert!(QuotaExcess::of(database, needed.try_into().unwrap()).is_none(), "{database}");
         }
     }
 }

@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use crate::errors::{Kind, Report};
-use kat_core::store::stock::Review;
+use kat_core::store::stock::WalReview;
 use kat_proto::ids::LogIndex;
 
 /// Refuses a member for which a takeover could change a result or a permission. `disputed` is the
 /// first entry after the database whose result depends on the release.
-pub(super) fn check(disputed: Option<LogIndex>, review: &Review<&File>) -> Result<(), Report> {
+pub(super) fn check(disputed: Option<LogIndex>, review: &WalReview<&File>) -> Result<(), Report> {
     let (what, why, fix) = if let Some(index) = disputed {
         (
             format!("the result of entry {index} depends on the release of etcd"),

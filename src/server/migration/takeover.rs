@@ -15,8 +15,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::back;
-use super::files::{Files, OLD_SNAP, OLD_WAL, WAL_DIR, remove, sync};
-use super::plan::{Plan, bad_database, unfit};
+use super::files::{MigrationPaths, OLD_SNAP, OLD_WAL, WAL_DIR, remove, sync};
+use super::plan::{TakeoverPlan, bad_database, takeover_refusal};
 use crate::errors::{Report, disk};
 use crate::member::{
     IMPORT, LOG, SNAP, WAL, engine_failure, engines, marker, randomize_boot, wal_files,
@@ -35,9 +35,9 @@ const LOG_EVERY: Duration = Duration::from_secs(2);
 pub(crate) fn take_over(
     data_dir: &Path,
     wal_dir: Option<&Path>,
-    plan: Option<(Plan, bool)>,
+    plan: Option<(TakeoverPlan, bool)>,
 ) -> Result<(), Report> {
-    let files = Files::new(data_dir, wal_dir);
+    let files = MigrationPaths::new(data_dir, wal_dir);
     let _wal = files.pin_wal()?;
     let Some((mut plan, is_compatible)) = plan else {
         files.refuse_diverged()?;
@@ -74,7 +74,7 @@ pub(crate) fn take_over(
 }
 
 /// Writes the new member beside etcd's files, and returns the revision of its store.
-fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
+fn write(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
     let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.path(IMPORT));
     if plan.files.has(LOG) {
         // An earlier import was not committed: move its log back into the staging directory.
@@ -93,7 +93,7 @@ fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
             if let Some(release) = plan.stock_release.get() {
                 release.save(&*state);
             }
-            plan.takeover.write_log(&*engines.log).map_err(unfit)?;
+            plan.takeover.write_log(&*engines.log).map_err(takeover_refusal)?;
         } else {
             begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
         }
@@ -103,7 +103,7 @@ fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
 }
 
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
-pub(super) fn complete(files: &Files) -> Result<(), Report> {
+pub(super) fn complete(files: &MigrationPaths) -> Result<(), Report> {
     if files.has(LOG) && !files.has_database() {
         restore_link(files)?;
     }
@@ -137,7 +137,7 @@ fn rename_wal_files(directory: &Path) -> Result<(), Report> {
 }
 
 /// Puts a linked `member/wal` back that the takeover of release 0.2.0 has renamed.
-fn restore_link(files: &Files) -> Result<(), Report> {
+fn restore_link(files: &MigrationPaths) -> Result<(), Report> {
     let (link, wal) = (files.path(OLD_WAL), files.path(WAL));
     if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
         return Ok(());
@@ -150,7 +150,7 @@ fn restore_link(files: &Files) -> Result<(), Report> {
 /// Records a member's `--wal-dir` in the compatible phase. If `migrate back` wrote the WAL
 /// elsewhere, etcd would bootstrap a new member.
 pub(crate) fn remember_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
-    let files = Files::new(data_dir, wal_dir);
+    let files = MigrationPaths::new(data_dir, wal_dir);
     let wal_dir = wal_dir.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.to_owned()));
     match wal_dir {
         known if known == files.read_path(WAL_DIR) => Ok(()),

@@ -11,10 +11,10 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The usual mount points. They are also read if no mount has the type of a cgroup, as in sandboxes
 /// that imitate the files.
-const USUAL: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
+const USUAL_MOUNT_POINTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
 /// The cgroup files with memory limits: the limit of version 1, the limit of version 2, and the
 /// size above which version 2 throttles a group.
-const FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
+const LIMIT_FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
 /// The value from which a memory limit counts as none. cgroup version 1 writes about 2^63 for none.
 const UNLIMITED_MIN: u64 = 1 << 62;
 
@@ -29,7 +29,11 @@ impl Cgroups {
     /// Finds the cgroups of this process.
     pub(crate) fn own() -> Cgroups {
         let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        Cgroups::parse(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"), &USUAL)
+        Cgroups::parse(
+            &read("/proc/self/cgroup"),
+            &read("/proc/self/mountinfo"),
+            &USUAL_MOUNT_POINTS,
+        )
     }
 
     fn parse(groups: &str, mounts: &str, usual: &[&str]) -> Cgroups {
@@ -85,7 +89,7 @@ fn limits(group: &Path, is_own: bool) -> Vec<u64> {
     // In version 1, this includes the groups above the mount.
     let statistics = read("memory.stat");
     let above = statistics.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));
-    let texts = FILES.map(read);
+    let texts = LIMIT_FILES.map(read);
     texts.iter().map(|text| text.trim()).chain(above).filter_map(|it| it.parse().ok()).collect()
 }
 

@@ -1,4 +1,4 @@
-//! [`Due`]: the deadline of a task whose lateness is judged by the wall clock.
+//! [`Deadline`]: the deadline of a task whose lateness is judged by the wall clock.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant, SystemTime};
 /// reaches it. The monotonic clock stands still while the machine is suspended, and the wall clock
 /// can be set back.
 #[derive(Clone, Copy, Debug)]
-pub struct Due(Instant, SystemTime);
+pub struct Deadline(Instant, SystemTime);
 
-impl Due {
+impl Deadline {
     /// Returns the deadline that is `pause` from now.
-    pub fn after(pause: Duration) -> Due {
-        Due(Instant::now() + pause, SystemTime::now() + pause)
+    pub fn after(pause: Duration) -> Deadline {
+        Deadline(Instant::now() + pause, SystemTime::now() + pause)
     }
 
     /// Returns the time that is left until the deadline, or zero if it has passed.
@@ -27,9 +27,9 @@ mod tests {
 
     #[test]
     fn either_clock_ends_the_pause() {
-        let Due(later, later_by_day) = Due::after(Duration::from_secs(3600));
-        assert!(!Due(later, later_by_day).left().is_zero());
-        assert!(Due(later, SystemTime::UNIX_EPOCH).left().is_zero());
-        assert!(Due(Instant::now(), later_by_day).left().is_zero());
+        let Deadline(later, later_by_day) = Deadline::after(Duration::from_secs(3600));
+        assert!(!Deadline(later, later_by_day).left().is_zero());
+        assert!(Deadline(later, SystemTime::UNIX_EPOCH).left().is_zero());
+        assert!(Deadline(Instant::now(), later_by_day).left().is_zero());
     }
 }

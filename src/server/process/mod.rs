@@ -27,7 +27,7 @@ mod signals;
 pub use blocking::may_block;
 pub(crate) use cgroup::Cgroups;
 pub use default_action::{exit_on_signals, take_over_signals};
-pub use due::Due;
+pub use due::Deadline;
 pub use notify::notify;
 pub use open_files::check_open_files;
 pub use open_files::raise_open_files;
@@ -38,4 +38,8 @@ pub use priority::yield_to_others;
 pub(crate) use restart::can_restart;
 pub use restart::{allow_restart, restart};
 pub use service::{START, is_of_service, start_command};
-pub use signals::{AwaitedAnswer, SecondSignal, Stop};
+pub use signals::{SecondSignal, StopDelayGuard, StopSignal};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{Deadline as Due, StopDelayGuard as AwaitedAnswer, StopSignal as Stop};

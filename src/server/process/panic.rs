@@ -17,7 +17,7 @@ use crate::log::{self, FATAL};
 use kat_core::engine::{CHECK_MOUNT, Cause, Panic};
 use kat_core::replica::FORK_ADVICE;
 use kat_proto::report::{Kind, REPAIR, Report};
-use kat_upkeep::repair::Reaction;
+use kat_upkeep::repair::PanicReaction;
 
 /// The advice for a leader that lacks committed entries. The history has forked only if another
 /// member has accepted one of the leader's entries. A restart before the next election could cause
@@ -78,13 +78,13 @@ static KNOWN_REPAIR: OnceLock<String> = OnceLock::new();
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
 /// A callback that decides whether the process exits, restarts or unwinds after a disk failure.
-type Decide = Box<dyn Fn(&Panic) -> Reaction + Send>;
+type DiskFailureHandler = Box<dyn Fn(&Panic) -> PanicReaction + Send>;
 
-static ON_DISK_FAILURE: Mutex<Option<Decide>> = Mutex::new(None);
+static ON_DISK_FAILURE: Mutex<Option<DiskFailureHandler>> = Mutex::new(None);
 
 /// Sets the callback that decides how the process reacts to a disk failure. It runs in the panic
 /// hook.
-pub(crate) fn on_disk_failure(decide: Decide) {
+pub(crate) fn on_disk_failure(decide: DiskFailureHandler) {
     *ON_DISK_FAILURE.lock() = Some(decide);
 }
 
@@ -107,8 +107,8 @@ pub fn exit_on_panic() {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
         let (failure, text) = (describe(&panic.cause), &panic.text);
         let decide = || ON_DISK_FAILURE.lock().as_ref().map(|decide| decide(&panic));
-        let reaction = failure.and_then(|_| decide()).unwrap_or(Reaction::Exit);
-        if reaction == Reaction::Unwind {
+        let reaction = failure.and_then(|_| decide()).unwrap_or(PanicReaction::Exit);
+        if reaction == PanicReaction::Unwind {
             return;
         }
         if IS_ENDING.swap(true, Ordering::SeqCst) {
@@ -118,7 +118,7 @@ pub fn exit_on_panic() {
             }
         }
         match failure {
-            Some((_, event, _)) if reaction == Reaction::Restart => {
+            Some((_, event, _)) if reaction == PanicReaction::Restart => {
                 tracing::error!(event, "{text}");
                 restart_after_panic();
                 log::flush();

@@ -33,16 +33,16 @@ static AWAITED_ANSWERS: AtomicUsize = AtomicUsize::new(0);
 
 /// A guard for a request to another node that a stop must not cut off. The timeout of an orderly
 /// stop begins again when the guard is dropped.
-pub struct AwaitedAnswer(());
+pub struct StopDelayGuard(());
 
-impl AwaitedAnswer {
-    pub fn begin() -> AwaitedAnswer {
+impl StopDelayGuard {
+    pub fn begin() -> StopDelayGuard {
         AWAITED_ANSWERS.fetch_add(1, Ordering::SeqCst);
-        AwaitedAnswer(())
+        StopDelayGuard(())
     }
 }
 
-impl Drop for AwaitedAnswer {
+impl Drop for StopDelayGuard {
     fn drop(&mut self) {
         AWAITED_ANSWERS.fetch_sub(1, Ordering::SeqCst);
     }
@@ -50,7 +50,7 @@ impl Drop for AwaitedAnswer {
 
 /// The process's stop request: a token that SIGTERM or SIGINT cancels, and the first signal.
 #[derive(Clone, Debug)]
-pub struct Stop {
+pub struct StopSignal {
     /// Cancelled by the first signal.
     pub token: CancellationToken,
     signal: Arc<AtomicI32>,
@@ -65,12 +65,12 @@ pub enum SecondSignal {
     IsIgnored,
 }
 
-impl Stop {
+impl StopSignal {
     /// Handles SIGTERM and SIGINT from now on.
     ///
     /// A node also ignores SIGHUP, because its terminal may be closed. SIGHUP terminates the
     /// drop-in, as it does etcd.
-    pub fn listen(second: SecondSignal) -> Result<Stop, Report> {
+    pub fn listen(second: SecondSignal) -> Result<StopSignal, Report> {
         let failed = |why: io::Error| {
             Kind::IO.report("cannot install signal handlers", "start again").because(why)
         };
@@ -91,7 +91,7 @@ impl Stop {
             drop(catch(kind)?);
         }
         limit_stop(second).map_err(failed)?;
-        let stop = Stop { token: CancellationToken::new(), signal: Arc::default() };
+        let stop = StopSignal { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
         tokio::spawn(boxed(async move {
             let first = either(&mut terminate, &mut interrupt).await;

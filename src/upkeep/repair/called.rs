@@ -6,7 +6,7 @@
 use super::repairer::Repairer;
 use super::setup::Repair;
 use crate::beacon::OldCluster;
-use crate::host::Place;
+use crate::host::MemberPath;
 use crate::network::Network;
 use crate::old_cluster::is_new_cluster;
 use kat_core::replica::Replica;
@@ -16,15 +16,16 @@ use kat_proto::report::{Kind, Report, quoted};
 /// Watches for calls of an old cluster, unless the operator has confirmed the new one.
 pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     let (host, setup) = (repairer.host(), repairer.setup());
-    if !is_new_cluster(replica) || host.exists(Place::Forced) {
+    if !is_new_cluster(replica) || host.exists(MemberPath::Forced) {
         return;
     }
     if !setup.is_forced {
         network.beacon().bootstrapped.get_or_init(|| (setup.bootstrapped, network.clock().now()));
         return;
     }
-    let confirmed =
-        host.save(Place::OldCluster, None).and_then(|()| host.write(Place::Forced, &true));
+    let confirmed = host
+        .save(MemberPath::OldCluster, None)
+        .and_then(|()| host.write(MemberPath::Forced, &true));
     if let Err(Report { what, why, .. }) = confirmed {
         tracing::warn!(why, "{what}");
     }
@@ -36,7 +37,7 @@ pub(super) fn on_called(repairer: &Repairer, old: &OldCluster) -> Report {
     let (cluster, peers) = (ClusterId(old.cluster).to_string(), old.peer_urls.join(","));
     let text = "this member has begun a new cluster, but its old one calls it: it stops serving";
     tracing::error!(event = "old_cluster_calls", cluster, peers, "{text}");
-    match repairer.host().write(Place::OldCluster, old) {
+    match repairer.host().write(MemberPath::OldCluster, old) {
         Ok(()) if repairer.setup().setting == Repair::Replace => {
             let fix = "start it again: it rejoins its old cluster";
             Kind::REPAIR_DUE.report("the member has stopped for a repair", fix).because(text)
@@ -64,7 +65,7 @@ pub(super) fn refusal(repairer: &Repairer, old: &OldCluster) -> Report {
          if a majority has lost its data: start a member that has it with \
          --force-new-cluster, and add the others again\n\
          to keep the new cluster: stop the members of the old one, and   rm {}",
-        quoted(&repairer.host().path(Place::OldCluster))
+        quoted(&repairer.host().path(MemberPath::OldCluster))
     );
     Kind::OLD_CLUSTER.report(what, fix).because(why)
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::files::Damage;
-use super::repairer::{Declined, Repairer, WAIT_MAX, Waiter};
+use super::repairer::{MAJORITY_WAIT_MAX, RepairError, Repairer, Waiter};
 use super::setup::Setup;
 use crate::host::Files;
 use crate::messages::Decision;
@@ -23,7 +23,7 @@ use kat_proto::report::{Kind, Report};
 const EMPTY_MEMBER_BYTES: u64 = 8 << 20;
 
 /// A member that has lost its raft log, and is to be replaced under a new ID.
-pub struct Lost {
+pub struct LostMember {
     /// A description of the loss.
     pub text: String,
     /// The member's cluster ID, if known.
@@ -32,7 +32,8 @@ pub struct Lost {
     pub member: Option<MemberId>,
     /// The peer URLs of the other members.
     pub urls: Vec<String>,
-    /// Whether the member waits for a majority indefinitely, instead of giving up after `WAIT_MAX`.
+    /// Whether the member waits for a majority indefinitely, instead of giving up after
+    /// `MAJORITY_WAIT_MAX`.
     pub waits: bool,
 }
 
@@ -44,9 +45,9 @@ pub struct Lost {
 pub async fn claim(
     repairer: &Repairer,
     network: &dyn Network,
-    lost: Lost,
-) -> Result<Identity, Declined> {
-    let Lost { text, cluster, member, urls, waits } = lost;
+    lost: LostMember,
+) -> Result<Identity, RepairError> {
+    let LostMember { text, cluster, member, urls, waits } = lost;
     let (damage, clock) = (Damage::new(Fault::Log, text), network.clock());
     repairer.check_limit(&damage)?;
     let event = "member_lost";
@@ -63,14 +64,14 @@ pub async fn claim(
         check_disk(repairer, network, cluster, &urls).await?;
         let reason = match replacement::claim(network, &claim, cluster, &urls).await {
             Decision::Admitted { cluster, member } => break (cluster, member),
-            Decision::Denied(why) => return Err(Declined::Because(why)),
+            Decision::Denied(why) => return Err(RepairError::Because(why)),
             Decision::Removed => return Err(repairer.on_removed(Denial::Removed.to_string())),
             Decision::Limit(why) => return Err(replaced_too_often(&why).into()),
             Decision::NoMajority(_) if is_one_of_two => {
-                return Err(Declined::Because(Denial::TooFewVoters.to_string()));
+                return Err(RepairError::Because(Denial::TooFewVoters.to_string()));
             }
-            Decision::NoMajority(why) if !waits && clock.now() - heard > WAIT_MAX => {
-                return Err(Declined::Because(why));
+            Decision::NoMajority(why) if !waits && clock.now() - heard > MAJORITY_WAIT_MAX => {
+                return Err(RepairError::Because(why));
             }
             Decision::NoMajority(why) => why,
             Decision::Wait(why) => {

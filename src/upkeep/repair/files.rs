@@ -25,7 +25,7 @@ pub struct Damage {
 
 /// Damage that is recorded on disk for the next startup to repair.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Pending {
+pub(super) struct PendingRepair {
     #[serde(rename = "finding")]
     pub(super) damage: Damage,
     /// The generation of the damaged store, once its repair has begun. From the repair's commit
@@ -36,7 +36,7 @@ pub(super) struct Pending {
 /// The member's IDs and last known member list, saved outside the store for use during a repair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Known {
+pub struct KnownPeers {
     cluster: u64,
     member: u64,
     pub(crate) is_compatible: bool,
@@ -54,7 +54,7 @@ pub(crate) struct KnownMember {
 
 /// The record of one repair. Times are in seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct RepairRecord {
     /// The damage that was repaired.
     #[serde(flatten)]
     pub damage: Damage,
@@ -72,21 +72,30 @@ impl Damage {
     }
 }
 
-impl Known {
+impl KnownPeers {
     /// Returns the IDs and the current member list of a running member.
-    pub fn of(replica: &Replica) -> Known {
+    pub fn of(replica: &Replica) -> KnownPeers {
         let reader = replica.reader();
-        Known::new(replica.identity(), reader.members(), reader.is_compatible())
+        KnownPeers::new(replica.identity(), reader.members(), reader.is_compatible())
     }
 
-    pub(super) fn new(identity: Identity, members: Vec<pb::Member>, is_compatible: bool) -> Known {
+    pub(super) fn new(
+        identity: Identity,
+        members: Vec<pb::Member>,
+        is_compatible: bool,
+    ) -> KnownPeers {
         let member = |pb::Member { id, peer_ur_ls, is_learner, .. }| KnownMember {
             id,
             peer_urls: peer_ur_ls,
             is_learner,
         };
         let members = members.into_iter().map(member).collect();
-        Known { cluster: identity.cluster.0, member: identity.member.0, is_compatible, members }
+        KnownPeers {
+            cluster: identity.cluster.0,
+            member: identity.member.0,
+            is_compatible,
+            members,
+        }
     }
 
     pub(crate) fn identity(&self) -> Identity {
@@ -98,13 +107,13 @@ impl Known {
     }
 
     /// Returns this member list with `successor` in place of this member's ID.
-    pub(super) fn with_successor(mut self, successor: MemberId) -> Known {
+    pub(super) fn with_successor(mut self, successor: MemberId) -> KnownPeers {
         self.members.retain(|it| it.id != successor.0 || it.id == self.member);
         self.members
             .iter_mut()
             .filter(|it| it.id == self.member)
             .for_each(|it| it.id = successor.0);
-        Known { member: successor.0, ..self }
+        KnownPeers { member: successor.0, ..self }
     }
 
     /// Returns the peer URLs of the other members.
@@ -119,7 +128,7 @@ impl Known {
     }
 }
 
-impl Entry {
+impl RepairRecord {
     /// Tells whether the repair has ended within a day of now, in either direction: the clock may
     /// have been set back.
     pub(super) fn is_recent(&self, now: i64) -> bool {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::files::{Damage, Known};
-use super::repairer::{ASK_EVERY, Failed, REPAIRS_MAX, Repairer, Waiter};
-use crate::host::{Files, Place};
-use crate::network::{Network, Unanswered};
+use super::files::{Damage, KnownPeers};
+use super::repairer::{FailedRepair, POLL_INTERVAL, REPAIRS_MAX, Repairer, Waiter};
+use crate::host::{Files, MemberPath};
+use crate::network::{Network, QueryError};
 use crate::replacement::check_replaceable;
-use crate::states::{ANSWER_WITHIN, Surveyed, survey};
+use crate::states::{PeerReport, STATE_QUERY_TIMEOUT, survey};
 use crate::turns::{State, View};
 use kat_core::replica::Replica;
 use kat_core::replica::repair::Fault;
@@ -20,7 +20,7 @@ use kat_proto::report::{Kind, Report, quoted};
 /// The name of the query for checksums of a store's writes up to a revision.
 pub const WITNESS_QUERY: &str = "store-witness";
 /// The timeout for `WITNESS_QUERY`. It is long because the member walks its key index.
-const WITNESS_WITHIN: Duration = Duration::from_secs(10);
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a member that could not complete a repair now checks the preconditions again.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long a member keeps serving after a failed repair, before it tries again.
@@ -40,7 +40,7 @@ pub(super) async fn await_turn(
     // A forked store has writes that no other member has.
     while replica.known_damage().is_some() || is_behind() && !replica.is_forked() {
         let damage = repairer.0.found.borrow().clone()?;
-        let (known, now_applied) = (Known::of(replica), replica.status().applied);
+        let (known, now_applied) = (KnownPeers::of(replica), replica.status().applied);
         let answers = survey(network, own, replica.history(), &known.peer_urls()).await;
         let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
         let view = View { own: own.member, voters: &known.voters(), peers: &peers };
@@ -53,7 +53,7 @@ pub(super) async fn await_turn(
                 }
                 Err(Report { what, fix, .. }) => {
                     repairer.pause(Waiter::Repair, what, &fix).await;
-                    network.clock().sleep(CHECK_EVERY - ASK_EVERY).await;
+                    network.clock().sleep(CHECK_EVERY - POLL_INTERVAL).await;
                 }
             },
             Err(obstacle) => {
@@ -74,7 +74,7 @@ pub(super) async fn await_turn(
 pub(super) async fn withdraw(repairer: &Repairer, network: &dyn Network, state: State) {
     network.beacon().set(state);
     let host = Arc::clone(repairer.host());
-    repairer.host().blocking(move || host.save(Place::Pending, None)).await.ok();
+    repairer.host().blocking(move || host.save(MemberPath::Pending, None)).await.ok();
 }
 
 /// Checks that `others` could repair this member if it closed now, and records the damage for the
@@ -84,16 +84,19 @@ async fn prepare(
     network: &dyn Network,
     replica: &Replica,
     damage: Damage,
-    others: &[Surveyed],
+    others: &[PeerReport],
 ) -> Result<(), Report> {
     let host = repairer.host();
     let unable = |what: String, fix: &str| Err(Kind::REPAIR_DUE.report(what, fix));
-    if !damage.is_stale && REPAIRS_MAX <= repairer.recent().len() && host.exists(Place::Repairs) {
-        let record = host.path(Place::Repairs);
+    if !damage.is_stale
+        && REPAIRS_MAX <= repairer.recent().len()
+        && host.exists(MemberPath::Repairs)
+    {
+        let record = host.path(MemberPath::Repairs);
         let fix = format!("replace its disk. To repair it once more:   rm {}", quoted(&record));
         return unable(format!("it has had {REPAIRS_MAX} repairs in a day"), &fix);
     }
-    if let Some(Failed { why, .. }) =
+    if let Some(FailedRepair { why, .. }) =
         repairer.0.failed.get().filter(|it| host.clock().now() - it.at < RETRY_AFTER)
     {
         return unable(format!("the last one has failed: {why}"), "it tries again in an hour");
@@ -110,8 +113,8 @@ async fn prepare(
     for source in others.iter().filter(|it| it.peer.state == State::Serving) {
         // A peer looks up a query's name only after it has reached the caller's peer URL. So
         // `Unsupported` for this unknown name proves that the peer reaches this member.
-        let answer = network.ask(source.peer.id, "none", Value::Null, ANSWER_WITHIN).await;
-        let is_confirmed = answer == Err(Unanswered::Unsupported);
+        let answer = network.ask(source.peer.id, "none", Value::Null, STATE_QUERY_TIMEOUT).await;
+        let is_confirmed = answer == Err(QueryError::Unsupported);
         sizes.extend(is_confirmed.then_some(source.store_bytes));
     }
     let Some(&bytes) = sizes.iter().max() else {
@@ -141,13 +144,14 @@ async fn is_continued(
     repairer: &Repairer,
     network: &dyn Network,
     replica: &Replica,
-    others: &[Surveyed],
+    others: &[PeerReport],
 ) -> bool {
     let (revision, commit) = (replica.reader().revision(), replica.status().commit);
     let mut witnesses = Vec::new();
-    for Surveyed { peer, .. } in others {
+    for PeerReport { peer, .. } in others {
         if peer.state == State::Serving && commit < peer.applied {
-            let answer = network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_WITHIN).await;
+            let answer =
+                network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_TIMEOUT).await;
             witnesses.extend(answer.ok().and_then(|it| serde_json::from_value(it).ok()));
         }
     }

@@ -36,10 +36,17 @@ mod running;
 mod setup;
 mod sources;
 
-pub use claim::{Lost, claim};
-pub use files::{Damage, Entry, Known};
+pub use claim::{LostMember, claim};
+pub use files::{Damage, KnownPeers, RepairRecord};
 pub use leaving::WITNESS_QUERY;
 pub use procedure::{due, on_crash, on_outdated, open};
-pub use repairer::{Declined, REPAIRS_MAX, Reaction, Repairer, Waiter};
+pub use repairer::{PanicReaction, REPAIRS_MAX, RepairError, Repairer, Waiter};
 pub use running::{attach, run};
 pub use setup::{Repair, Setup};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    KnownPeers as Known, LostMember as Lost, PanicReaction as Reaction, RepairError as Declined,
+    RepairRecord as Entry,
+};

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use super::called::{self, on_called};
-use super::claim::{Lost, claim};
-use super::files::{Damage, Pending};
+use super::claim::{LostMember, claim};
+use super::files::{Damage, PendingRepair};
 use super::leaving::{await_turn, withdraw};
-use super::repairer::{Declined, Failed, Repairer};
+use super::repairer::{FailedRepair, RepairError, Repairer};
 use super::running::is_catching_up;
 use super::setup::Repair;
-use super::sources::Sources;
+use super::sources::StoreSources;
 use crate::beacon::OldCluster;
-use crate::host::{Files, Place};
+use crate::host::{Files, MemberPath};
 use crate::network::Network;
 use crate::old_cluster;
 use crate::turns::State;
@@ -41,14 +41,14 @@ pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     };
     tokio::select! {
         biased;
-        old = old_cluster::called(network) => on_called(repairer, &old),
-        damage = leave => stopped(&damage.text),
+        old = old_cluster::await_old_cluster(network) => on_called(repairer, &old),
+        damage = leave => stopped_for_repair(&damage.text),
     }
 }
 
 /// Records the damage that has crashed a member. Returns a report if a restart will repair it.
 pub fn on_crash(repairer: &Repairer, panic: &Panic) -> Option<Report> {
-    repairer.prepare_restart(panic).then(|| stopped(&panic.text))
+    repairer.prepare_restart(panic).then(|| stopped_for_repair(&panic.text))
 }
 
 /// Records a damaged log for a repair, when this member lacks entries that it acknowledged and its
@@ -57,11 +57,11 @@ pub fn on_outdated(repairer: &Repairer, replica: &Replica) -> Option<Report> {
     (replica.was_log_torn() && repairer.is_possible(Fault::Log)).then(|| {
         let text = "the end of the raft log is damaged, and had acknowledged entries";
         let damage = Damage::new(Fault::Log, text);
-        repairer.write_pending(damage, None).err().unwrap_or_else(|| stopped(text))
+        repairer.write_pending(damage, None).err().unwrap_or_else(|| stopped_for_repair(text))
     })
 }
 
-fn stopped(damage: &str) -> Report {
+fn stopped_for_repair(damage: &str) -> Report {
     let fix = "start it again: it repairs itself, and nothing that was acknowledged is lost";
     Kind::REPAIR_DUE.report("the member has stopped for a repair", fix).because(damage)
 }
@@ -77,18 +77,18 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
     open: impl Fn() -> Result<M, Report> + Send + Sync + 'static,
 ) -> Result<M, Report> {
     let (host, setup) = (repairer.host(), repairer.setup());
-    if let Some(old) = host.read(Place::OldCluster).filter(|_| !setup.is_forced) {
+    if let Some(old) = host.read(MemberPath::OldCluster).filter(|_| !setup.is_forced) {
         Box::pin(rejoin(repairer, network, old)).await?;
     }
     let (open, mut failure) = (Arc::new(open), None);
     // The daily limit of repairs ends the loop.
     loop {
-        let pending = host.read::<Pending>(Place::Pending).filter(|pending| {
+        let pending = host.read::<PendingRepair>(MemberPath::Pending).filter(|pending| {
             repairer.is_possible(pending.damage.fault) && repairer.0.failed.get().is_none()
         });
         // A store with recorded damage may still open, and its member may vote.
         let may_open = pending.as_ref().is_some_and(|it| it.damage.fault == Fault::Store);
-        let (refusal, Pending { damage, generation }) = match pending {
+        let (refusal, PendingRepair { damage, generation }) = match pending {
             Some(pending) => (damaged(&pending.damage.text), pending),
             None => {
                 let open = Arc::clone(&open);
@@ -102,10 +102,12 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
                 if let Some(failure) = failure.take().filter(|_| !setup.is_service) {
                     return Err(failure);
                 }
-                match examine(repairer, &refusal).await {
-                    Ok(Some(damage)) => (refusal, Pending { damage, generation: None }),
+                match diagnose_open_failure(repairer, &refusal).await {
+                    Ok(Some(damage)) => (refusal, PendingRepair { damage, generation: None }),
                     Ok(None) => return Err(refusal),
-                    Err(why) => return Err(Declined::Because(why.to_owned()).into_report(refusal)),
+                    Err(why) => {
+                        return Err(RepairError::Because(why.to_owned()).into_report(refusal));
+                    }
                 }
             }
         };
@@ -115,26 +117,29 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
             Fault::Log => Box::pin(replace(repairer, network, &damage)).await,
         };
         let Err(declined) = repaired else { continue };
-        let (Declined::Because(why) | Declined::Failed(Report { what: why, .. })) = &declined;
+        let (RepairError::Because(why) | RepairError::Failed(Report { what: why, .. })) = &declined;
         let (why, report) = (why.clone(), declined.into_report(refusal));
         if !may_open || repairer.is_removed() || report.is(Kind::REPAIR_DUE) {
             return Err(report);
         }
         tracing::error!(event = "repair_failed", why, "trying to open the damaged member");
-        repairer.0.failed.get_or_init(|| Failed { damage, why, at: host.clock().now() });
+        repairer.0.failed.get_or_init(|| FailedRepair { damage, why, at: host.clock().now() });
         failure = Some(report);
     }
 }
 
 /// Diagnoses why the member failed to open. Returns the damage if it is of a repairable kind. The
 /// error is the reason why this member cannot repair it.
-async fn examine(repairer: &Repairer, refusal: &Report) -> Result<Option<Damage>, &'static str> {
+async fn diagnose_open_failure(
+    repairer: &Repairer,
+    refusal: &Report,
+) -> Result<Option<Damage>, &'static str> {
     let Some(text) = refusal.why.clone().filter(|_| refusal.is_damage()) else {
         return Ok(None);
     };
     repairer.hindrance(Fault::Store).map_or(Ok(()), Err)?;
     let host = Arc::clone(repairer.host());
-    let names_log = text.contains(&*host.path(Place::Log).to_string_lossy());
+    let names_log = text.contains(&*host.path(MemberPath::Log).to_string_lossy());
     let fault = match repairer.blocking(move || Ok(diagnose(&host.inspect()?))).await {
         // The log is readable but not writable: a new store would not help.
         Ok(Fault::Store) if names_log => return Ok(None),
@@ -153,11 +158,11 @@ async fn rebuild(
     damage: &Damage,
     damaged: Option<u64>,
     waits: bool,
-) -> Result<(), Declined> {
+) -> Result<(), RepairError> {
     let host = Arc::clone(repairer.host());
     let inspect = move || {
         let engines = host.inspect()?;
-        let log = intact(&engines.log).map_err(|why| why.report(&host.path(Place::Member)))?;
+        let log = intact(&engines.log).map_err(|why| why.report(&host.path(MemberPath::Member)))?;
         Ok((engines, log))
     };
     let (engines, log) = match repairer.blocking(inspect).await {
@@ -173,7 +178,7 @@ async fn rebuild(
             tracing::error!(event = "store_damaged", damage = damage.text, "{text}");
         }
         repairer.close(network, Some(log.identity));
-        let mut sources = Sources::new(repairer, network, log, waits);
+        let mut sources = StoreSources::new(repairer, network, log, waits);
         sources.await_turn().await?;
         let host = Arc::clone(repairer.host());
         repairer.blocking(move || host.check_writable(Files::Stores)).await?;
@@ -182,7 +187,7 @@ async fn rebuild(
         repairer.begin(damage)?;
         let fetched = sources.fetch(&engines).await?;
         // The commit point: from here on, the log names the new generation.
-        let (engines, place) = (engines.clone(), repairer.host().path(Place::Member));
+        let (engines, place) = (engines.clone(), repairer.host().path(MemberPath::Member));
         let commit = move || commit(&engines, &fetched).map_err(|why| why.report(&place));
         repairer.blocking(commit).await?;
         tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
@@ -203,16 +208,16 @@ async fn replace(
     repairer: &Repairer,
     network: &dyn Network,
     damage: &Damage,
-) -> Result<(), Declined> {
+) -> Result<(), RepairError> {
     let identity = repairer.known().map(|known| known.identity());
     repairer.close(network, identity);
-    let lost = Lost {
+    let lost = LostMember {
         text: damage.text.clone(),
         cluster: identity.map(|it| it.cluster),
         member: identity.map(|it| it.member),
         urls: repairer.peer_urls(),
         // Waiting blocks no operator command if the directory has no files.
-        waits: repairer.setup().is_service || !repairer.host().exists(Place::Log),
+        waits: repairer.setup().is_service || !repairer.host().exists(MemberPath::Log),
     };
     // The leader removes the old member here. No file has changed before this point.
     let successor = claim(repairer, network, lost).await?;
@@ -220,7 +225,7 @@ async fn replace(
     let renew = move || {
         own.set_aside(Files::Member)?;
         // From here on, the missing log is enough for the next startup to detect the loss.
-        own.host().save(Place::Pending, None)?;
+        own.host().save(MemberPath::Pending, None)?;
         own.create(successor)?;
         own.finish()
     };
@@ -236,7 +241,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
     }
     let (cluster, member) = (ClusterId(old.cluster), MemberId(old.member));
     repairer.close(network, Some(Identity { cluster, member }));
-    let lost = Lost {
+    let lost = LostMember {
         text: "the data directory was empty, and the member began a new cluster".to_owned(),
         cluster: Some(cluster),
         member: Some(member),
@@ -249,7 +254,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
         own.host().keep_new_cluster()?;
         own.create(successor)?;
         // Removed last: until the new member has a store, no other file names its peers.
-        own.host().save(Place::OldCluster, None)?;
+        own.host().save(MemberPath::OldCluster, None)?;
         own.finish()
     };
     repairer.blocking(renew).await

@@ -7,9 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::files::{Damage, Entry, Known, KnownMember, Pending};
+use super::files::{Damage, KnownMember, KnownPeers, PendingRepair, RepairRecord};
 use super::setup::{Repair, Setup};
-use crate::host::{Files, Gauge, Host, Place};
+use crate::host::{Files, Gauge, Host, MemberPath};
 use crate::network::Network;
 use crate::turns::State;
 use kat_core::engine::{Cause, Panic};
@@ -21,11 +21,11 @@ use kat_proto::report::{Kind, Report, damaged, quoted};
 /// The most repairs of a member in 24 hours. Further damage is not repaired automatically.
 pub const REPAIRS_MAX: usize = 2;
 /// How many past repairs are kept in the repair history file.
-const ENTRIES_MAX: usize = 16;
+const HISTORY_RECORDS_MAX: usize = 16;
 /// The interval at which a waiting member polls the other members.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a closed member waits for a majority and an intact store before it refuses to start.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(20);
+pub(super) const MAJORITY_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How often [`Waiter::Member`] logs an unchanged reason.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
@@ -36,13 +36,13 @@ pub struct Repairer(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     host: Arc<dyn Host>,
     setup: Setup,
-    pub(super) known: Mutex<Option<Known>>,
-    entries: Mutex<Vec<Entry>>,
+    pub(super) known: Mutex<Option<KnownPeers>>,
+    entries: Mutex<Vec<RepairRecord>>,
     /// Damage that was found while the member runs, and awaits a repair.
     pub(super) found: watch::Sender<Option<Damage>>,
     /// The reason for which the repair waits, the advice, and the time at which they were logged.
     wait: Mutex<Option<(String, String, Duration)>>,
-    pub(super) failed: OnceLock<Failed>,
+    pub(super) failed: OnceLock<FailedRepair>,
     is_removed: AtomicBool,
     /// Set while the member is being opened. An engine panic is then returned as an error.
     is_opening: AtomicBool,
@@ -51,7 +51,7 @@ pub(super) struct Inner {
 }
 
 /// A repair that this process attempted and gave up.
-pub(super) struct Failed {
+pub(super) struct FailedRepair {
     pub(super) damage: Damage,
     pub(super) why: String,
     pub(super) at: Duration,
@@ -68,7 +68,7 @@ pub enum Waiter {
 
 /// The reaction of the process to the failure of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reaction {
+pub enum PanicReaction {
     /// The process exits with the failure's exit code.
     Exit,
     /// The process restarts itself, or exits with 1 so that a supervisor restarts it.
@@ -78,28 +78,28 @@ pub enum Reaction {
 }
 
 /// The reason why a member is not repaired.
-pub enum Declined {
+pub enum RepairError {
     /// The cluster does not allow the repair, for this reason. The original startup error stands.
     Because(String),
     /// The repair itself has failed. This report replaces the original startup error.
     Failed(Report),
 }
 
-impl From<Report> for Declined {
-    fn from(report: Report) -> Declined {
-        Declined::Failed(report)
+impl From<Report> for RepairError {
+    fn from(report: Report) -> RepairError {
+        RepairError::Failed(report)
     }
 }
 
-impl Declined {
+impl RepairError {
     /// Returns the final startup error, given `refusal`, the error with which opening failed.
     pub(super) fn into_report(self, refusal: Report) -> Report {
         let damage = refusal.why.clone().unwrap_or_default();
         match self {
-            Declined::Because(why) => {
+            RepairError::Because(why) => {
                 refusal.because(format!("{damage}; it is not repaired: {why}"))
             }
-            Declined::Failed(report) => report,
+            RepairError::Failed(report) => report,
         }
     }
 }
@@ -108,8 +108,8 @@ impl Repairer {
     /// Creates a repairer from the saved member list and repair history, which need not exist.
     pub fn new(host: Arc<dyn Host>, setup: Setup) -> Repairer {
         Repairer(Arc::new(Inner {
-            known: Mutex::new(host.read(Place::Peers)),
-            entries: Mutex::new(host.read(Place::Repairs).unwrap_or_default()),
+            known: Mutex::new(host.read(MemberPath::Peers)),
+            entries: Mutex::new(host.read(MemberPath::Repairs).unwrap_or_default()),
             host,
             setup,
             found: <_>::default(),
@@ -131,7 +131,7 @@ impl Repairer {
         &self.0.setup
     }
 
-    pub(crate) fn known(&self) -> Option<Known> {
+    pub(crate) fn known(&self) -> Option<KnownPeers> {
         self.0.known.lock().clone()
     }
 
@@ -151,7 +151,7 @@ impl Repairer {
     /// or `None` if the repair is allowed.
     pub fn hindrance(&self, fault: Fault) -> Option<&'static str> {
         let known = self.known();
-        let has_peers = known.as_ref().map_or(!self.peer_urls().is_empty(), Known::can_repair);
+        let has_peers = known.as_ref().map_or(!self.peer_urls().is_empty(), KnownPeers::can_repair);
         Some(match self.setup().setting {
             _ if self.setup().is_forced => "it was started with --force-new-cluster",
             _ if known.is_some_and(|it| it.is_compatible) => {
@@ -229,12 +229,12 @@ impl Repairer {
     }
 
     /// Decides what the process does after the failure of a disk. This runs in the panic hook.
-    pub fn on_panic(&self, panic: &Panic) -> Reaction {
+    pub fn on_panic(&self, panic: &Panic) -> PanicReaction {
         if self.0.is_opening.load(Ordering::SeqCst) {
             let unwinds = self.fault_of(panic).is_some() && self.is_possible(Fault::Store);
-            return if unwinds { Reaction::Unwind } else { Reaction::Exit };
+            return if unwinds { PanicReaction::Unwind } else { PanicReaction::Exit };
         }
-        if self.prepare_restart(panic) { Reaction::Restart } else { Reaction::Exit }
+        if self.prepare_restart(panic) { PanicReaction::Restart } else { PanicReaction::Exit }
     }
 
     /// Records the damage that has caused a crash. Returns whether a restart repairs the member.
@@ -259,7 +259,7 @@ impl Repairer {
             _ => return None,
         };
         let is_in = |part| place.starts_with(&*self.host().path(part).to_string_lossy());
-        [(Place::Store, Fault::Store), (Place::Log, Fault::Log)]
+        [(MemberPath::Store, Fault::Store), (MemberPath::Log, Fault::Log)]
             .into_iter()
             .find(|it| is_in(it.0))
             .map(|it| it.1)
@@ -271,7 +271,7 @@ impl Repairer {
         damage: Damage,
         generation: Option<u64>,
     ) -> Result<(), Report> {
-        self.host().write(Place::Pending, &Pending { damage, generation })
+        self.host().write(MemberPath::Pending, &PendingRepair { damage, generation })
     }
 
     /// Announces that the member is closed for a repair. Only the first call has an effect.
@@ -295,9 +295,9 @@ impl Repairer {
     }
 
     /// Notes that the cluster has removed the closed member.
-    pub(super) fn on_removed(&self, why: String) -> Declined {
+    pub(super) fn on_removed(&self, why: String) -> RepairError {
         self.0.is_removed.store(true, Ordering::SeqCst);
-        Declined::Because(why)
+        RepairError::Because(why)
     }
 
     /// Tells whether a repair was declined because the cluster has removed the member.
@@ -316,7 +316,7 @@ impl Repairer {
             *self.0.wait.lock() = Some((reason.clone(), hint.to_owned(), clock.now()));
             tracing::warn!(event = "repair_waits", hint, "the {subject} waits: {reason}");
         }
-        clock.sleep(ASK_EVERY).await;
+        clock.sleep(POLL_INTERVAL).await;
     }
 
     pub(super) fn end_wait(&self) {
@@ -339,13 +339,13 @@ impl Repairer {
         let fix = format!(
             "check the kernel log, and replace the disk. To repair it once more on this disk:\n\
              rm {}   and start it again",
-            quoted(&self.host().path(Place::Repairs))
+            quoted(&self.host().path(MemberPath::Repairs))
         );
         Err(Kind::FAILING_DISK.report(what, fix).because(&damage.text))
     }
 
     /// Returns the repairs that have ended in the last day.
-    pub fn recent(&self) -> Vec<Entry> {
+    pub fn recent(&self) -> Vec<RepairRecord> {
         let now = self.host().time().as_second();
         self.0.entries.lock().iter().filter(|entry| entry.is_recent(now)).cloned().collect()
     }
@@ -373,8 +373,8 @@ impl Repairer {
         self.update(|entries| {
             let interrupted = entries.pop_if(|entry| entry.ended.is_none());
             let began = interrupted.map_or(now, |entry| entry.began);
-            entries.push(Entry { damage: damage.clone(), began, ended: None, kept: None });
-            entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
+            entries.push(RepairRecord { damage: damage.clone(), began, ended: None, kept: None });
+            entries.drain(..entries.len().saturating_sub(HISTORY_RECORDS_MAX));
         })?;
         let text = match damage.fault {
             Fault::Store => "fetching a new store from another member",
@@ -402,7 +402,7 @@ impl Repairer {
     pub(super) fn create(&self, successor: Identity) -> Result<(), Report> {
         let known = self.known().filter(|known| known.identity().cluster == successor.cluster);
         if let Some(known) = known.map(|known| known.with_successor(successor.member)) {
-            self.host().write(Place::Peers, &known)?;
+            self.host().write(MemberPath::Peers, &known)?;
             *self.0.known.lock() = Some(known);
         }
         self.host().create(successor)
@@ -411,8 +411,8 @@ impl Repairer {
     /// Records that the member has intact files again.
     pub fn finish(&self) -> Result<(), Report> {
         let finished = self.finish_entry()?;
-        self.host().save(Place::Pending, None)?;
-        if let Some(Entry { began, ended: Some(ended), kept, .. }) = finished {
+        self.host().save(MemberPath::Pending, None)?;
+        if let Some(RepairRecord { began, ended: Some(ended), kept, .. }) = finished {
             let (took, kept) =
                 (format!("{}s", ended - began), kept.unwrap_or_else(|| "no".to_owned()));
             tracing::warn!(event = "repair_finished", took, kept, "the member is repaired");
@@ -421,7 +421,7 @@ impl Repairer {
     }
 
     /// Marks the current repair as ended in the history, and returns its record.
-    fn finish_entry(&self) -> Result<Option<Entry>, Report> {
+    fn finish_entry(&self) -> Result<Option<RepairRecord>, Report> {
         let mut finished = None;
         self.update(|entries| {
             if let Some(entry) = entries.last_mut().filter(|entry| entry.ended.is_none()) {
@@ -439,13 +439,13 @@ impl Repairer {
         if self.unfinished().is_some() {
             self.update(|entries| drop(entries.pop()))?;
         }
-        self.host().save(Place::Pending, None)
+        self.host().save(MemberPath::Pending, None)
     }
 
-    fn update(&self, change: impl FnOnce(&mut Vec<Entry>)) -> Result<(), Report> {
+    fn update(&self, change: impl FnOnce(&mut Vec<RepairRecord>)) -> Result<(), Report> {
         let mut entries = self.0.entries.lock().clone();
         change(&mut entries);
-        self.host().write(Place::Repairs, &entries)?;
+        self.host().write(MemberPath::Repairs, &entries)?;
         *self.0.entries.lock() = entries;
         Ok(())
     }

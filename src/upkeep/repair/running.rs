@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::called;
-use super::files::{Damage, Known};
-use super::repairer::{ASK_EVERY, Failed, Repairer};
-use crate::host::Place;
+use super::files::{Damage, KnownPeers};
+use super::repairer::{FailedRepair, POLL_INTERVAL, Repairer};
+use crate::host::MemberPath;
 use crate::network::Network;
 use crate::succession::is_to_vote;
 use crate::turns::State;
@@ -22,16 +22,18 @@ use kat_proto::report::Report;
 const RECORD_EVERY: Duration = Duration::from_secs(60);
 /// How often a learner polls for its published client URLs. Publishing them does not count as a
 /// membership change, so there is no notification.
-const PUBLISHED_EVERY: Duration = Duration::from_millis(20);
+const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The timeout for one attempt of a learner to promote itself.
-const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Announces that the member is open. Call this before the member serves its peers, and after it
 /// has loaded its last scrub outcome, because a failed repair adds its damage to the findings.
 pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     network.beacon().set(State::Serving);
     called::watch(repairer, network, replica);
-    if let Some(Failed { damage, .. }) = repairer.0.failed.get().filter(|it| !it.damage.is_stale) {
+    if let Some(FailedRepair { damage, .. }) =
+        repairer.0.failed.get().filter(|it| !it.damage.is_stale)
+    {
         replica.set_known_damage(replica.store_generation(), Some(damage.text.clone()));
         repairer.report(damage.clone());
     }
@@ -40,11 +42,11 @@ pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
 /// Runs the repair tasks of a running member. Never returns.
 pub async fn run(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     let promotion = promote(repairer, network, replica);
-    tokio::join!(record_peers(repairer, replica), take_findings(repairer, replica), promotion);
+    tokio::join!(record_peers(repairer, replica), handle_findings(repairer, replica), promotion);
 }
 
 /// Acts on damage and forked histories that were found outside a scrub.
-async fn take_findings(repairer: &Repairer, replica: &Replica) {
+async fn handle_findings(repairer: &Repairer, replica: &Replica) {
     loop {
         replica.next_finding().await;
         if let Some(text) = replica.known_damage() {
@@ -64,24 +66,24 @@ async fn take_findings(repairer: &Repairer, replica: &Replica) {
 async fn record_peers(repairer: &Repairer, replica: &Replica) {
     let (host, mut has_failed) = (repairer.host(), false);
     loop {
-        let (members, known) = (replica.reader().members(), Known::of(replica));
+        let (members, known) = (replica.reader().members(), KnownPeers::of(replica));
         // Without the file, a startup would query the members that the flags name. That is wrong
         // for a member that is now alone. During a migration, those members refuse anyway.
         let names_others = !known.is_compatible && !repairer.peer_urls().is_empty();
-        let is_needed = host.exists(Place::Peers) || known.can_repair() || names_others;
+        let is_needed = host.exists(MemberPath::Peers) || known.can_repair() || names_others;
         let is_new = !members.is_empty()
             && (repairer.0.known.lock().replace(known.clone()).as_ref() != Some(&known)
                 || has_failed);
         if is_new && is_needed {
             let own = Arc::clone(host);
-            let written = host.blocking(move || own.write(Place::Peers, &known)).await;
+            let written = host.blocking(move || own.write(MemberPath::Peers, &known)).await;
             has_failed = !matches!(written, Ok(Ok(())));
             if let Ok(Err(Report { what, why, .. })) = written {
                 tracing::warn!(why, "{what}");
             }
         }
         // The end of a migration is not a membership change, so it has to be polled for.
-        let limit = if replica.reader().is_compatible() { 4 * ASK_EVERY } else { RECORD_EVERY };
+        let limit = if replica.reader().is_compatible() { 4 * POLL_INTERVAL } else { RECORD_EVERY };
         if host.clock().timeout(limit, replica.members_changed(&members)).await == Some(None) {
             return;
         }
@@ -111,9 +113,9 @@ async fn promote(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
             }
             Some(row) if !row.is_learner => break,
             // Wait: the leader may give out this ID again until its client URLs are published.
-            Some(row) if row.client_ur_ls.is_empty() => clock.sleep(PUBLISHED_EVERY).await,
+            Some(row) if row.client_ur_ls.is_empty() => clock.sleep(PUBLISH_POLL_INTERVAL).await,
             Some(_) if is_to_vote(own, &replica.reader().removed_members()) => {
-                clock.timeout(PROMOTE_WITHIN, try_promote(clock, replica, own)).await;
+                clock.timeout(PROMOTE_TIMEOUT, try_promote(clock, replica, own)).await;
             }
             Some(_) => break,
         }
@@ -132,5 +134,5 @@ async fn try_promote(clock: &dyn Clock, replica: &Replica, own: MemberId) {
         tracing::info!(event = "member_promoted", "the new member is a voter");
         return;
     }
-    clock.sleep(ASK_EVERY).await;
+    clock.sleep(POLL_INTERVAL).await;
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::beacon::Bootstrapped;
+use crate::beacon::BootstrapFacts;
 
 /// The setting for which damage a member repairs by itself. Each level includes the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub struct Setup {
     pub is_service: bool,
     /// The facts about the bootstrap that decide whether a call from an old cluster stops the
     /// member.
-    pub bootstrapped: Bootstrapped,
+    pub bootstrapped: BootstrapFacts,
 }
 
 impl FromStr for Repair {

@@ -1,22 +1,22 @@
-//! [`Sources`]: waits for the turn of a closed member, and fetches a store for it.
+//! [`StoreSources`]: waits for the turn of a closed member, and fetches a store for it.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::files::Known;
-use super::repairer::{Declined, Repairer, WAIT_MAX, Waiter};
-use crate::beacon::STORE;
+use super::files::KnownPeers;
+use super::repairer::{MAJORITY_WAIT_MAX, RepairError, Repairer, Waiter};
+use crate::beacon::STORE_SECRET_PURPOSE;
 use crate::host::Files;
-use crate::messages::Fetch;
+use crate::messages::FetchRequest;
 use crate::network::Network;
-use crate::states::{Surveyed, conflict, survey};
+use crate::states::{PeerReport, histories_conflict, survey};
 use crate::turns::{Obstacle, State, View};
 use kat_core::replica::Engines;
-use kat_core::replica::repair::{Fetched, Intact};
+use kat_core::replica::repair::{FetchedStore, IntactLog};
 
 /// The timeout for a peer to report its cluster ID, when looking for members of another cluster.
-const STRANGER_WITHIN: Duration = Duration::from_secs(1);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of failed store transfers after which the member refuses to start.
 const FAILURES_MAX: usize = 6;
 /// The backoff after the first failed transfer. It doubles up to `PAUSE_MAX`.
@@ -24,37 +24,37 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The members from which a closed member may fetch a store.
-pub(super) struct Sources<'a> {
+pub(super) struct StoreSources<'a> {
     repairer: &'a Repairer,
     network: &'a dyn Network,
-    log: Intact,
+    log: IntactLog,
     /// Whether the member waits and retries indefinitely.
     waits: bool,
     /// The newest known member list.
-    known: Option<Known>,
+    known: Option<KnownPeers>,
     /// The members that could send a store when this member last got the turn, the best first.
-    found: Vec<Surveyed>,
+    found: Vec<PeerReport>,
 }
 
-impl<'a> Sources<'a> {
+impl<'a> StoreSources<'a> {
     pub(super) fn new(
         repairer: &'a Repairer,
         network: &'a dyn Network,
-        log: Intact,
+        log: IntactLog,
         waits: bool,
-    ) -> Sources<'a> {
+    ) -> StoreSources<'a> {
         let known = repairer.known().filter(|known| known.identity() == log.identity);
-        Sources { repairer, network, log, waits, known, found: Vec::new() }
+        StoreSources { repairer, network, log, waits, known, found: Vec::new() }
     }
 
     /// Waits until it is this member's turn to repair, and another member can send its store.
-    pub(super) async fn await_turn(&mut self) -> Result<(), Declined> {
+    pub(super) async fn await_turn(&mut self) -> Result<(), RepairError> {
         let (beacon, own) = (self.network.beacon(), self.log.identity.member);
         let clock = self.network.clock();
-        let mut deadline = clock.now() + WAIT_MAX;
+        let mut deadline = clock.now() + MAJORITY_WAIT_MAX;
         loop {
             self.repairer.host().check_unchanged()?;
-            let obstacle = match self.ask().await? {
+            let obstacle = match self.query_sources().await? {
                 Ok(sources) if beacon.state() == State::Fetching => {
                     self.repairer.end_wait();
                     self.found = sources;
@@ -70,11 +70,11 @@ impl<'a> Sources<'a> {
                 beacon.set(State::Waiting);
             }
             if self.waits || matches!(obstacle, Obstacle::Turn(_)) {
-                deadline = clock.now() + WAIT_MAX;
+                deadline = clock.now() + MAJORITY_WAIT_MAX;
             }
             let (reason, hint) = self.explain(obstacle).await;
             if obstacle.is_final() || deadline <= clock.now() {
-                return Err(Declined::Because(format!("{reason}; {hint}")));
+                return Err(RepairError::Because(format!("{reason}; {hint}")));
             }
             self.repairer.pause(Waiter::Repair, reason, hint).await;
         }
@@ -84,7 +84,7 @@ impl<'a> Sources<'a> {
     async fn explain(&self, obstacle: Obstacle) -> (String, &'static str) {
         let hint = match obstacle {
             Obstacle::NoMajority { .. } => {
-                let strangers = self.strangers().await;
+                let strangers = self.foreign_cluster_urls().await;
                 if !strangers.is_empty() {
                     let urls = strangers.join(", ");
                     let reason = format!("{obstacle}; another cluster answers at {urls}");
@@ -109,22 +109,23 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the peer URLs at which members of another cluster or history answer.
-    async fn strangers(&self) -> Vec<String> {
-        let Intact { identity, history, .. } = self.log;
+    async fn foreign_cluster_urls(&self) -> Vec<String> {
+        let IntactLog { identity, history, .. } = self.log;
         let stranger = |url: String| async move {
-            let theirs = self.network.identify(&url, STRANGER_WITHIN).await.ok()?;
-            (conflict(history, theirs.history) || theirs.cluster != identity.cluster).then_some(url)
+            let theirs = self.network.identify(&url, IDENTIFY_TIMEOUT).await.ok()?;
+            (histories_conflict(history, theirs.history) || theirs.cluster != identity.cluster)
+                .then_some(url)
         };
         join_all(self.peer_urls().into_iter().map(stranger)).await.into_iter().flatten().collect()
     }
 
     fn peer_urls(&self) -> Vec<String> {
-        self.known.as_ref().map_or_else(|| self.repairer.peer_urls(), Known::peer_urls)
+        self.known.as_ref().map_or_else(|| self.repairer.peer_urls(), KnownPeers::peer_urls)
     }
 
     /// Queries the other members once. Returns those that can send a store, or the obstacle.
-    async fn ask(&mut self) -> Result<Result<Vec<Surveyed>, Obstacle>, Declined> {
-        let Intact { identity, history, cut, .. } = self.log;
+    async fn query_sources(&mut self) -> Result<Result<Vec<PeerReport>, Obstacle>, RepairError> {
+        let IntactLog { identity, history, cut, .. } = self.log;
         let urls = self.peer_urls();
         let asked = [urls.clone(), self.network.beacon().callers()].concat();
         let answers = survey(self.network, identity, history, &asked).await;
@@ -136,10 +137,10 @@ impl<'a> Sources<'a> {
                 let why = format!("member {} does not list this one any more", newest.peer.id);
                 return Err(self.repairer.on_removed(why));
             }
-            self.known = Some(Known::new(identity, newest.members.clone(), false));
+            self.known = Some(KnownPeers::new(identity, newest.members.clone(), false));
         }
         let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
-        let voters = self.known.as_ref().map(Known::voters).unwrap_or_default();
+        let voters = self.known.as_ref().map(KnownPeers::voters).unwrap_or_default();
         let sources = View { own: identity.member, voters: &voters, peers: &peers }.sources(cut);
         let answer = |id| answers.iter().find(|it| it.peer.id == id).cloned();
         Ok(match sources {
@@ -153,11 +154,11 @@ impl<'a> Sources<'a> {
 
     /// Fetches a store into the next generation, with retries. The member must hold the repair
     /// turn.
-    pub(super) async fn fetch(&mut self, engines: &Engines) -> Result<Fetched, Declined> {
+    pub(super) async fn fetch(&mut self, engines: &Engines) -> Result<FetchedStore, RepairError> {
         let (mut failures, mut pause) = (0, PAUSE_MIN);
         loop {
             match self.fetch_from(&self.found[failures % self.found.len()], engines).await {
-                Err(Declined::Because(error)) if self.waits || failures + 1 < FAILURES_MAX => {
+                Err(RepairError::Because(error)) if self.waits || failures + 1 < FAILURES_MAX => {
                     tracing::warn!(event = "repair_retry", error, "cannot fetch the store");
                 }
                 fetched => return fetched,
@@ -169,19 +170,23 @@ impl<'a> Sources<'a> {
         }
     }
 
-    async fn fetch_from(&self, source: &Surveyed, engines: &Engines) -> Result<Fetched, Declined> {
+    async fn fetch_from(
+        &self,
+        source: &PeerReport,
+        engines: &Engines,
+    ) -> Result<FetchedStore, RepairError> {
         let (peer, bytes) = (source.peer.id.to_string(), source.store_bytes);
         engines.states.retain(self.log.generation);
         // The damaged store is deleted only while two other members have an intact one.
         let spare = (2 <= self.found.len()).then_some(Files::Store(self.log.generation));
         self.repairer.host().make_room(bytes, spare)?;
         tracing::info!(event = "store_fetching", peer, bytes, "fetching the store");
-        let secret = self.network.beacon().secret(STORE);
-        let fetch = Fetch { member: self.log.identity.member.0, secret };
+        let secret = self.network.beacon().secret(STORE_SECRET_PURPOSE);
+        let fetch = FetchRequest { member: self.log.identity.member.0, secret };
         match self.network.fetch(&source.url, fetch, engines.clone()).await {
             Ok(Ok(fetched)) => Ok(fetched),
-            Ok(Err(why)) => Err(Declined::Because(format!("the store of member {peer}: {why}"))),
-            Err(why) => Err(Declined::Because(why.to_string())),
+            Ok(Err(why)) => Err(RepairError::Because(format!("the store of member {peer}: {why}"))),
+            Err(why) => Err(RepairError::Because(why.to_string())),
         }
     }
 }

@@ -42,5 +42,9 @@ mod stop;
 
 pub use removal::{await_removal, is_removed, on_refused, on_removed};
 pub use running::{check_start, run};
-pub use start::{Beginning, await_return, begin, check_takeover, pause};
+pub use start::{StartMode, await_return, begin, check_takeover, pause};
 pub use stop::await_stop;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::StartMode as Beginning;

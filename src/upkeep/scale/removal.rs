@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::host::Place;
+use crate::host::MemberPath;
 use crate::messages::Decision;
 use crate::network::Network;
 use crate::repair::Repairer;
 use crate::replacement;
 use crate::statefulset::StatefulSet;
-use crate::states::{Surveyed, survey};
+use crate::states::{PeerReport, survey};
 use crate::succession::{Claim, succeeds};
 use kat_core::replica::{Identity, Replica};
 use kat_proto::ids::MemberId;
@@ -21,9 +21,9 @@ use kat_proto::report::{Kind, Report};
 /// member.
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The contents of [`Place::Removed`]. Every later release must read them.
+/// The contents of [`MemberPath::Removed`]. Every later release must read them.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Removed {
+pub(super) struct RemovalRecord {
     pub(super) cluster: u64,
     pub(super) member: u64,
 }
@@ -31,8 +31,8 @@ pub(super) struct Removed {
 /// Records on disk that this pod's member was removed, and returns the report with which it stops.
 pub fn on_removed(repairer: &Repairer, Identity { cluster, member }: Identity) -> Report {
     tracing::info!(event = "member_left", %member, "the cluster has removed this pod's member");
-    let removed = Removed { cluster: cluster.0, member: member.0 };
-    repairer.host().write(Place::Removed, &removed).err().unwrap_or_else(restart)
+    let removed = RemovalRecord { cluster: cluster.0, member: member.0 };
+    repairer.host().write(MemberPath::Removed, &removed).err().unwrap_or_else(removed_report)
 }
 
 /// Calls `on_removed` if a repair was declined because the member was removed. Otherwise returns
@@ -42,7 +42,7 @@ pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
     removed.map_or(refusal, |(identity, _)| on_removed(repairer, identity))
 }
 
-pub(super) fn restart() -> Report {
+pub(super) fn removed_report() -> Report {
     let fix = "start it again: it joins as a new member if the size includes its pod";
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
@@ -58,7 +58,7 @@ pub async fn is_removed(
 ) -> bool {
     let urls = Vec::from_iter(BTreeSet::from_iter(set.other_urls(size).into_iter().chain(urls)));
     let others = survey(network, own, None, &urls).await;
-    let lacks = |it: &&Surveyed| is_leader(it) && is_listed([*it], own.member) == Some(false);
+    let lacks = |it: &&PeerReport| is_leader(it) && is_listed([*it], own.member) == Some(false);
     let Some(leader) = others.iter().find(lacks) else { return false };
     if leader.members.iter().any(|member| succeeds(MemberId(member.id), own.member)) {
         return true;
@@ -94,13 +94,13 @@ pub(super) fn other_urls(replica: &Replica) -> Vec<String> {
     others.flat_map(|member| member.peer_ur_ls).collect()
 }
 
-pub(super) fn is_leader(other: &Surveyed) -> bool {
+pub(super) fn is_leader(other: &PeerReport) -> bool {
     other.peer.leader == Some(other.peer.id)
 }
 
 /// Returns whether any of `others` has `member` in its member list, or `None` if none has a list.
 pub(super) fn is_listed<'a>(
-    others: impl IntoIterator<Item = &'a Surveyed>,
+    others: impl IntoIterator<Item = &'a PeerReport>,
     member: MemberId,
 ) -> Option<bool> {
     let lists = others.into_iter().map(|other| &other.members).filter(|list| !list.is_empty());

@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::removal::{CHECK_EVERY, is_replica_removed, on_removed, other_urls};
 use crate::network::Network;
 use crate::repair::Repairer;
-use crate::replacement::{LAG, is_pod_empty};
+use crate::replacement::{FOLLOWER_LAG_MAX, is_pod_empty};
 use crate::sizing::{Change, View};
-use crate::statefulset::{FIRST_PODS, StatefulSet, Unread, Wait};
-use crate::states::{Surveyed, survey};
+use crate::statefulset::{FIRST_PODS, KubernetesError, StatefulSet, WaitReason};
+use crate::states::{PeerReport, survey};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
@@ -19,7 +19,7 @@ use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_proto::report::{Kind, Report};
 
 /// The timeout for a membership change to be applied. The health checks are too old after that.
-const CHANGE_WITHIN: Duration = Duration::from_secs(3);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Follows the StatefulSet's replica count, until the member is removed or its volume proves
 /// outdated. The caller then stops the member.
@@ -75,10 +75,10 @@ pub async fn check_start(
 /// Makes all membership changes towards the replica count that are safe now, as the raft leader.
 async fn resize(
     set: &StatefulSet,
-    size: Result<usize, Unread>,
+    size: Result<usize, KubernetesError>,
     network: &dyn Network,
     replica: &Replica,
-) -> Result<(), Wait> {
+) -> Result<(), WaitReason> {
     let size = size?;
     while view(set, size, replica, &replica.reader().members(), &[]).has_work() {
         let _turn = network.beacon().claims.acquire().await;
@@ -114,7 +114,7 @@ async fn resize(
 /// not suspected of damage. Stock etcd does not report that, and never counts.
 async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
     let (own, applied) = (replica.identity(), replica.status().applied);
-    network.clock().sleep(LAG).await;
+    network.clock().sleep(FOLLOWER_LAG_MAX).await;
     let others = survey(network, own, replica.history(), &other_urls(replica)).await;
     let healthy = others.iter().map(|other| other.peer).filter(|peer| {
         matches!(peer.state, State::Serving | State::Migrating)
@@ -147,7 +147,7 @@ async fn check_not_outdated(
     }
     let ids = reader.members().into_iter().map(|member| MemberId(member.id));
     let known = BTreeSet::from_iter(ids.chain(reader.removed_members()));
-    let has_unknown_quorum = |other: &&Surveyed| {
+    let has_unknown_quorum = |other: &&PeerReport| {
         let voters = other.members.iter().filter(|member| !member.is_learner);
         voters.clone().count() / 2 < voters.filter(|it| !known.contains(&MemberId(it.id))).count()
     };
@@ -160,7 +160,11 @@ async fn check_not_outdated(
 }
 
 /// Checks whether too low a replica count is the reason why this member reaches no raft leader.
-async fn check_size(set: &StatefulSet, replica: &Replica, size: Option<usize>) -> Result<(), Wait> {
+async fn check_size(
+    set: &StatefulSet,
+    replica: &Replica,
+    size: Option<usize>,
+) -> Result<(), WaitReason> {
     let (Some(size), members) = (size, replica.reader().members()) else { return Ok(()) };
     if members.is_empty() && replica.status().leader.is_none() {
         return set.check_no_volume_above(size).await;
@@ -196,7 +200,7 @@ fn promotion(member: MemberId) -> Request {
 async fn change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
     let (agent, seen) = (Caller::agent(), replica.reader().members());
     let changing = replica.change_members_from(&agent, request, &seen);
-    matches!(network.clock().timeout(CHANGE_WITHIN, changing).await, Some(Ok(_)))
+    matches!(network.clock().timeout(MEMBER_CHANGE_TIMEOUT, changing).await, Some(Ok(_)))
 }
 
 pub(super) fn view<'a>(

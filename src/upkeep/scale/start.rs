@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::removal::{Removed, is_leader, is_listed, restart};
-use crate::host::Place;
+use super::removal::{RemovalRecord, is_leader, is_listed, removed_report};
+use crate::host::MemberPath;
 use crate::messages::Decision;
-use crate::network::{Network, Responder};
-use crate::repair::{self, Declined, Lost, Repairer};
+use crate::network::{Network, PeerIdentity};
+use crate::repair::{self, LostMember, RepairError, Repairer};
 use crate::replacement::{self, is_pod_empty};
-use crate::statefulset::{StatefulSet, Wait};
-use crate::states::{ANSWER_WITHIN, Surveyed, survey};
+use crate::statefulset::{StatefulSet, WaitReason};
+use crate::states::{PeerReport, STATE_QUERY_TIMEOUT, survey};
 use crate::succession::Claim;
 use crate::turns::State;
 use kat_core::replica::Identity;
@@ -21,13 +21,13 @@ use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::Report;
 
 /// The interval at which a waiting pod polls the other pods.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const NOT_ADMITTED: &str = "this pod has no data, and is not admitted yet";
 
 /// How a pod without data becomes a member.
 #[derive(Debug)]
-pub enum Beginning {
+pub enum StartMode {
     /// The pod bootstraps a single-member cluster.
     Bootstrap,
     /// The pod starts as the member with these IDs, with an empty log.
@@ -44,8 +44,8 @@ pub async fn begin(
     set: &StatefulSet,
     repairer: &Repairer,
     network: &dyn Network,
-) -> Result<Beginning, Report> {
-    if !repairer.host().exists(Place::Former) {
+) -> Result<StartMode, Report> {
+    if !repairer.host().exists(MemberPath::Former) {
         network.beacon().set_empty();
     }
     loop {
@@ -63,9 +63,9 @@ pub async fn begin(
 }
 
 /// Logs the reason for waiting, and sleeps before the next attempt.
-pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: Wait) {
+pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: WaitReason) {
     set.report(network.clock(), Some(wait));
-    network.clock().sleep(ASK_EVERY).await;
+    network.clock().sleep(POLL_INTERVAL).await;
 }
 
 /// Checks that a pod may take over its volume from etcd although no other member serves: a majority
@@ -77,7 +77,7 @@ pub async fn check_takeover(
     set: &StatefulSet,
     network: &dyn Network,
     others: &[Member],
-) -> Result<(), Wait> {
+) -> Result<(), WaitReason> {
     let voters = Vec::from_iter(others.iter().filter(|member| !member.is_learner));
     let answers = join_all(voters.iter().map(|it| is_pod_empty(network, &it.peer_ur_ls))).await;
     if voters.len() <= 2 * answers.iter().flatten().count() {
@@ -86,17 +86,17 @@ pub async fn check_takeover(
     let names = Vec::from_iter(voters.iter().map(|it| it.name.as_str())).join(", ");
     let reason = format!("{} keeps the files of etcd until {names} answer", set.pod(set.own));
     let hint = "start those pods, and check DNS and the network policies for the peer port";
-    Err(Wait::new(reason, hint))
+    Err(WaitReason::new(reason, hint))
 }
 
 /// Returns the replica count, and the peer URL and answer of the pod with the newest member list.
 async fn find_cluster(
     set: &StatefulSet,
     network: &dyn Network,
-) -> Result<(usize, Option<(String, Responder)>), Wait> {
+) -> Result<(usize, Option<(String, PeerIdentity)>), WaitReason> {
     let size = set.size_with(set.own).await?;
     let urls = known_urls(set, network, size);
-    let found = join_all(urls.iter().map(|url| network.identify(url, ANSWER_WITHIN))).await;
+    let found = join_all(urls.iter().map(|url| network.identify(url, STATE_QUERY_TIMEOUT))).await;
     let found = urls.into_iter().zip(found).filter_map(|(url, it)| Some((url, it.ok()?)));
     Ok((size, found.filter(|(_, it)| set.is_among(&it.members)).max_by_key(|(_, it)| it.applied)))
 }
@@ -114,13 +114,13 @@ async fn join(
     repairer: &Repairer,
     network: &dyn Network,
     size: usize,
-    (url, Responder { cluster, members, .. }): (String, Responder),
-) -> Result<Result<Beginning, Wait>, Report> {
+    (url, PeerIdentity { cluster, members, .. }): (String, PeerIdentity),
+) -> Result<Result<StartMode, WaitReason>, Report> {
     if network.is_migrated(&url).await == Some(false) {
-        return Ok(Ok(Beginning::Compatible(cluster, members)));
+        return Ok(Ok(StartMode::Compatible(cluster, members)));
     }
     if let Some(member) = set.awaited_voter(&members) {
-        return Ok(Ok(Beginning::Join(Identity { cluster, member })));
+        return Ok(Ok(StartMode::Join(Identity { cluster, member })));
     }
     let voters = members.iter().filter(|member| !member.is_learner).count();
     let (own, others): (Vec<_>, Vec<_>) =
@@ -129,17 +129,17 @@ async fn join(
         let reason = "this pod has lost its data, and the other voters are no quorum without it";
         let hint = "mount its volume. If that is gone for good: restore the archive; or delete the \
                     other claims, and start the pod that has data with --force-new-cluster";
-        return Ok(Err(Wait::new(reason, hint)));
+        return Ok(Err(WaitReason::new(reason, hint)));
     }
     let last = others.iter().filter_map(|member| set.pod_at(&member.peer_ur_ls)).max();
     let urls: Vec<_> = others.into_iter().flat_map(|member| member.peer_ur_ls).collect();
     let why = if own.iter().any(|member| !member.client_ur_ls.is_empty()) {
         let text = "the data directory is empty".to_owned();
-        let lost = Lost { text, cluster: Some(cluster), member: None, urls, waits: false };
+        let lost = LostMember { text, cluster: Some(cluster), member: None, urls, waits: false };
         match repair::claim(repairer, network, lost).await {
-            Ok(identity) => return Ok(Ok(Beginning::Join(identity))),
-            Err(Declined::Because(why)) => why,
-            Err(Declined::Failed(report)) => return Err(report),
+            Ok(identity) => return Ok(Ok(StartMode::Join(identity))),
+            Err(RepairError::Because(why)) => why,
+            Err(RepairError::Failed(report)) => return Err(report),
         }
     } else {
         let claim = Claim { name: set.pod(set.own), peer_urls: set.urls(set.own), old: None };
@@ -147,12 +147,12 @@ async fn join(
             Decision::Admitted { member, .. } => {
                 let member = MemberId(member);
                 tracing::info!(event = "member_admitted", %member, "joining as a new learner");
-                return Ok(Ok(Beginning::Join(Identity { cluster, member })));
+                return Ok(Ok(StartMode::Join(Identity { cluster, member })));
             }
             Decision::Denied(why) => {
                 let hint = "the raft leader needs KAT_STATEFULSET, and no --force-new-cluster: \
                             scale back, and finish the roll-out first";
-                return Ok(Err(Wait::new(format!("{NOT_ADMITTED}: {why}"), hint)));
+                return Ok(Err(WaitReason::new(format!("{NOT_ADMITTED}: {why}"), hint)));
             }
             Decision::Wait(why) | Decision::NoMajority(why) | Decision::Limit(why) => why,
             Decision::Removed => "its member was removed".to_owned(),
@@ -160,11 +160,11 @@ async fn join(
     };
     let hint = match last.filter(|last| size <= *last) {
         Some(last) => {
-            format!("the other members need a quorum; if they lack it: {}", set.scale(last))
+            format!("the other members need a quorum; if they lack it: {}", set.scale_command(last))
         }
         None => "the other pods need a quorum, and must resolve this pod's name".to_owned(),
     };
-    Ok(Err(Wait::new(format!("{NOT_ADMITTED}: {why}"), hint)))
+    Ok(Err(WaitReason::new(format!("{NOT_ADMITTED}: {why}"), hint)))
 }
 
 /// Checks that this is pod 0, and that no volume of the StatefulSet may hold data.
@@ -173,24 +173,27 @@ async fn check_bootstrap(
     repairer: &Repairer,
     network: &dyn Network,
     size: usize,
-) -> Result<Beginning, Wait> {
+) -> Result<StartMode, WaitReason> {
     if set.own != 0 {
         let reason = format!("waiting for {} to bootstrap, or for a member to answer", set.pod(0));
-        return Err(Wait::new(reason, "see the logs of the other pods"));
+        return Err(WaitReason::new(reason, "see the logs of the other pods"));
     }
     set.check_no_volume_above(size).await?;
     let hint = "start all pods, with podManagementPolicy: Parallel. To give up the data of one, \
                 delete its claim and the pod";
     let is_empty = async |pod| match pod {
-        0 => !repairer.host().exists(Place::Former),
+        0 => !repairer.host().exists(MemberPath::Former),
         _ => is_pod_empty(network, &set.urls(pod)).await == Some(true),
     };
     let answers = (0..size).zip(join_all((0..size).map(is_empty)).await);
     let unsure: Vec<_> = answers.filter(|it| !it.1).map(|(pod, _)| set.pod(pod)).collect();
     if unsure.is_empty() {
-        return Ok(Beginning::Bootstrap);
+        return Ok(StartMode::Bootstrap);
     }
-    Err(Wait::new(format!("no cluster begins while {} may have data", unsure.join(", ")), hint))
+    Err(WaitReason::new(
+        format!("no cluster begins while {} may have data", unsure.join(", ")),
+        hint,
+    ))
 }
 
 /// Moves a removed member's files aside, once the replica count includes its pod and its cluster
@@ -204,7 +207,7 @@ pub async fn await_return(
     network: &dyn Network,
 ) -> Result<(), Report> {
     let host = repairer.host();
-    while let Some(Removed { cluster, member }) = host.read(Place::Removed) {
+    while let Some(RemovalRecord { cluster, member }) = host.read(MemberPath::Removed) {
         let own = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
         match ask_whether_listed(set, network, own).await {
             Ok(true) => break,
@@ -212,18 +215,18 @@ pub async fn await_return(
             Err(wait) => pause(set, network, wait).await,
         }
     }
-    host.save(Place::Removed, None)
+    host.save(MemberPath::Removed, None)
 }
 
 async fn ask_whether_listed(
     set: &StatefulSet,
     network: &dyn Network,
     own: Identity,
-) -> Result<bool, Wait> {
+) -> Result<bool, WaitReason> {
     let size = set.size_with(set.own).await?;
     let others = survey(network, own, None, &known_urls(set, network, size)).await;
     // Stock etcd does not say whether it leads.
-    let decides = |other: &&Surveyed| is_leader(other) || other.peer.state == State::Migrating;
+    let decides = |other: &&PeerReport| is_leader(other) || other.peer.state == State::Migrating;
     if let Some(is_listed) = is_listed(others.iter().filter(decides), own.member) {
         return Ok(is_listed);
     }
@@ -233,7 +236,10 @@ async fn ask_whether_listed(
          cluster has a raft leader",
         own.cluster
     );
-    Err(Wait::new(reason, "see the logs of the other pods. To give up this data, delete the claim"))
+    Err(WaitReason::new(
+        reason,
+        "see the logs of the other pods. To give up this data, delete the claim",
+    ))
 }
 
 /// Moves a removed member's files aside, and returns the report with which the process exits.
@@ -242,7 +248,7 @@ async fn set_aside(repairer: &Repairer) -> Report {
     if let Err(report) = repairer.blocking(move || host.keep_removed_member()).await {
         return report;
     }
-    let kept = repairer.host().path(Place::Former).display().to_string();
+    let kept = repairer.host().path(MemberPath::Former).display().to_string();
     tracing::info!(event = "member_set_aside", kept, "moved the files of a removed member aside");
-    restart()
+    removed_report()
 }

@@ -5,18 +5,18 @@ use std::time::Duration;
 use super::removal::{CHECK_EVERY, other_urls};
 use super::running::view;
 use crate::network::Network;
-use crate::statefulset::{StatefulSet, Unread};
-use crate::states::{Surveyed, survey};
+use crate::statefulset::{KubernetesError, StatefulSet};
+use crate::states::{PeerReport, survey};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_proto::ids::MemberId;
 
 /// The longest that a pod within the replica count delays its shutdown for the other members.
 /// CoreDNS caches an address for 30 s.
-const DELAY_MAX: Duration = Duration::from_secs(40);
+const STOP_DELAY_MAX: Duration = Duration::from_secs(40);
 /// How long a pod that a scale-down may exclude waits for its member's removal. The process has two
 /// minutes to shut down.
-const REMOVAL_WITHIN: Duration = Duration::from_secs(100);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a stopping pod waits for a first answer from Kubernetes' API, if it cannot be removed
 /// anyway: it is pod 0, there is no raft leader, or the members may not read the replica count.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -35,17 +35,17 @@ pub async fn await_stop(
     let mut led = began;
     loop {
         let answer = set.size().await;
-        let is_denied = answer.as_ref().is_err_and(Unread::is_denial);
+        let is_denied = answer.as_ref().is_err_and(KubernetesError::is_denial);
         let size = match answer {
-            Ok(0) | Err(Unread::Gone(_)) => return,
+            Ok(0) | Err(KubernetesError::Gone(_)) => return,
             Ok(size) => Some(size),
-            Err(Unread::Silent(_)) => last,
+            Err(KubernetesError::Silent(_)) => last,
         };
         let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
         if replica.status().leader.is_some() {
             led = clock.now();
         }
-        let may_leave = set.own != 0 && clock.now() - led < SILENCE_MAX && waited < REMOVAL_WITHIN;
+        let may_leave = set.own != 0 && clock.now() - led < SILENCE_MAX && waited < REMOVAL_TIMEOUT;
         let (event, text) = match size {
             None if may_leave && !is_denied => {
                 // The grace period may end first, and killing this pod should not cause an
@@ -55,7 +55,7 @@ pub async fn await_stop(
                 }
                 ("stop_delayed", "the size is not known")
             }
-            Some(size) if size <= set.own && REMOVAL_WITHIN <= waited => {
+            Some(size) if size <= set.own && REMOVAL_TIMEOUT <= waited => {
                 let hint = "the log of the raft leader has the reason; this member may be needed \
                             for the quorum, and returns with the former size";
                 let text = "this pod is above the size, and ends without its removal";
@@ -66,7 +66,7 @@ pub async fn await_stop(
                 on_surplus();
                 ("member_leaving", "this pod is above the size, and ends after its removal")
             }
-            _ if replica.status().leader.is_none() || DELAY_MAX <= waited => return,
+            _ if replica.status().leader.is_none() || STOP_DELAY_MAX <= waited => return,
             Some(size) if Box::pin(is_needed(set, size, network, replica)).await => {
                 ("stop_delayed", "the cluster needs this pod, which stops a little later")
             }
@@ -109,7 +109,7 @@ async fn is_needed(
         return false;
     }
     others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
-    let reached = |one: &Surveyed| {
+    let reached = |one: &PeerReport| {
         let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
         others.iter().filter(|it| it.peer.id == one.peer.id || is_linked(it.peer.id)).count()
     };

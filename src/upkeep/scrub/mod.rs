@@ -34,5 +34,9 @@ mod verdict;
 
 pub use peers::{DIGEST_QUERY, Response};
 pub use record::{Finding, FindingKind, Outcome};
-pub use state::{Arguments, QUERY, Running, Scrubs, Standing};
+pub use state::{Arguments, QUERY, ScrubProgress, ScrubStatus, Scrubs};
 pub use task::run;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{ScrubProgress as Running, ScrubStatus as Standing};

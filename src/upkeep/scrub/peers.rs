@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::verdict::Witness;
+use super::verdict::MemberDigest;
 use crate::hashes::{self, Answer};
-use crate::network::{Network, Unanswered};
+use crate::network::{Network, QueryError};
 use kat_core::replica::Replica;
 use kat_core::store::Digest;
 use kat_proto::etcdserverpb::Member;
@@ -16,7 +16,7 @@ use kat_proto::ids::{LogIndex, MemberId};
 pub const DIGEST_QUERY: &str = "scrub-digest";
 
 /// How long a peer may be unreachable, or not have applied the scrub's mark, before it is skipped.
-const ABSENCE_MAX: Duration = Duration::from_secs(5);
+const PEER_ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial delay between two digest queries. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -45,28 +45,32 @@ pub(super) fn name(member: &Member) -> String {
 ///
 /// # Errors
 /// The reason why the peer has no digest.
-pub(super) async fn witness(
+pub(super) async fn fetch_digest(
     network: &dyn Network,
     replica: &Replica,
     peer: &Member,
     (mark, revision): (LogIndex, i64),
-) -> Result<Witness, String> {
-    let of =
-        |digest, scrubs| Witness { name: name(peer), is_voter: !peer.is_learner, digest, scrubs };
+) -> Result<MemberDigest, String> {
+    let of = |digest, scrubs| MemberDigest {
+        name: name(peer),
+        is_voter: !peer.is_learner,
+        digest,
+        scrubs,
+    };
     let clock = network.clock();
     let (mut seen, mut pause) = (clock.now(), PAUSE_MIN);
     loop {
         let response =
-            network.ask(MemberId(peer.id), DIGEST_QUERY, mark.0.into(), ABSENCE_MAX).await;
+            network.ask(MemberId(peer.id), DIGEST_QUERY, mark.0.into(), PEER_ABSENCE_TIMEOUT).await;
         let parse =
-            |it| serde_json::from_value(it).map_err(|it| Unanswered::Failed(it.to_string()));
-        let is_late = clock.now() - seen > ABSENCE_MAX;
+            |it| serde_json::from_value(it).map_err(|it| QueryError::Failed(it.to_string()));
+        let is_late = clock.now() - seen > PEER_ABSENCE_TIMEOUT;
         match response.and_then(parse) {
             Ok(Response::Digest(digest)) => return Ok(of(digest, true)),
             Ok(Response::Missing) => return Err("it has no checksums for this scrub".to_owned()),
             Ok(Response::Pending) => seen = clock.now(),
             Ok(Response::Behind) if is_late => return Err("it is behind".to_owned()),
-            Err(Unanswered::Unsupported) => break,
+            Err(QueryError::Unsupported) => break,
             Err(_) if is_late => return Err("it does not answer".to_owned()),
             Ok(Response::Behind) | Err(_) => {}
         }
@@ -74,7 +78,7 @@ pub(super) async fn witness(
         pause = (pause * 2).min(PAUSE_MAX);
     }
     // The peer does not scrub, and may not have applied the revision yet.
-    let deadline = clock.now() + ABSENCE_MAX;
+    let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;
     let accept = |answer: Answer| (answer.is_ok() || deadline <= clock.now()).then_some(answer);
     let hashed = hashes::ask(network, replica, peer, revision, accept).await?;
     let (compact_revision, keys) = (hashed.compact_revision, hashed.hash);

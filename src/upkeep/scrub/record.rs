@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use kat_core::replica::Identity;
 
 /// The time between two scrubs.
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The time to the next scrub after an incomplete one.
-const HOUR: Duration = Duration::from_secs(3600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The result of a scrub on one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +107,8 @@ impl Outcome {
 
     /// Returns the time until the next scrub. After the clock was set back, it is due at once.
     pub(super) fn next_in(&self, now: Timestamp) -> Duration {
-        let interval = if self.has(FindingKind::Incomplete) { HOUR } else { DAY };
+        let interval =
+            if self.has(FindingKind::Incomplete) { RETRY_INTERVAL } else { SCRUB_INTERVAL };
         let since = Duration::try_from(now.duration_since(self.began)).unwrap_or(interval);
         interval.saturating_sub(since)
     }
@@ -135,10 +136,14 @@ mod tests {
     fn the_next_scrub_is_due_after_a_day_or_an_hour() {
         let began = Timestamp::from_second(1_000_000).unwrap();
         let mut outcome = Outcome { began, ..Outcome::default() };
-        assert_eq!(outcome.next_in(began + HOUR), DAY - HOUR);
-        assert_eq!(outcome.next_in(began + 3 * DAY), Duration::ZERO);
-        assert_eq!(outcome.next_in(began - DAY), Duration::ZERO, "the clock was set back");
+        assert_eq!(outcome.next_in(began + RETRY_INTERVAL), SCRUB_INTERVAL - RETRY_INTERVAL);
+        assert_eq!(outcome.next_in(began + 3 * SCRUB_INTERVAL), Duration::ZERO);
+        assert_eq!(
+            outcome.next_in(began - SCRUB_INTERVAL),
+            Duration::ZERO,
+            "the clock was set back"
+        );
         outcome.findings.push(FindingKind::Incomplete.with("too many open files"));
-        assert_eq!(outcome.next_in(began), HOUR);
+        assert_eq!(outcome.next_in(began), RETRY_INTERVAL);
     }
 }

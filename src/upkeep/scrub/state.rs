@@ -12,14 +12,14 @@ use tokio::sync::{Notify, watch};
 
 use super::peers::Response;
 use super::record::{Finding, FindingKind, Outcome, Record, owner};
-use crate::host::{Gauge, Host, Place};
+use crate::host::{Gauge, Host, MemberPath};
 use kat_core::replica::{Doubt, Replica};
 use kat_core::store::Digest;
 use kat_proto::ids::LogIndex;
 use kat_proto::units::duration;
 
 /// The name of the query that starts a scrub or polls its progress. It takes [`Arguments`], and
-/// returns a [`Standing`].
+/// returns a [`ScrubStatus`].
 pub const QUERY: &str = "scrub";
 
 /// How many digests are kept for slower peers to fetch. A further digest replaces the oldest.
@@ -37,11 +37,11 @@ pub struct Arguments {
 /// The scrub status of one member: the running scrub and the last outcome.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Standing {
+pub struct ScrubStatus {
     /// The current time on the member's clock.
     pub now: Timestamp,
     /// The progress of the running scrub, if any.
-    pub running: Option<Running>,
+    pub running: Option<ScrubProgress>,
     /// The last scrub that has ended.
     pub last: Option<Outcome>,
     /// Whether the damage that the last scrub has found is still there.
@@ -51,7 +51,7 @@ pub struct Standing {
 /// The progress of a scrub.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Running {
+pub struct ScrubProgress {
     /// The time at which the scrub began.
     pub began: Timestamp,
     /// The number of bytes read so far.
@@ -77,7 +77,7 @@ pub struct Scrubs {
 
 #[derive(Default)]
 struct Inner {
-    running: Option<Running>,
+    running: Option<ScrubProgress>,
     last: Option<Record>,
     is_requested: bool,
     /// The digests at the most recent marks, by log index, the oldest first.
@@ -88,7 +88,7 @@ impl Scrubs {
     /// Loads the last outcome, and makes the replica keep scrub marks for [`run`](super::run).
     pub fn new(host: Arc<dyn Host>, replica: Replica) -> Scrubs {
         let is_own = |record: &Record| record.owner == owner(replica.identity());
-        let last = host.read(Place::Scrub).filter(is_own);
+        let last = host.read(MemberPath::Scrub).filter(is_own);
         replica.expect_marks();
         let (done, requested, observed, fetched, inner) = Default::default();
         let scrubs = Scrubs { host, replica, done, requested, observed, fetched, inner };
@@ -107,7 +107,7 @@ impl Scrubs {
     pub(super) fn on_begin(&self, began: Timestamp, total_bytes: u64) {
         self.done.store(0, Ordering::Relaxed);
         let mut inner = self.inner.lock();
-        inner.running = Some(Running { began, done_bytes: 0, total_bytes });
+        inner.running = Some(ScrubProgress { began, done_bytes: 0, total_bytes });
         inner.is_requested = false;
     }
 
@@ -133,7 +133,7 @@ impl Scrubs {
     }
 
     /// Answers [`QUERY`].
-    pub fn query(&self, arguments: &Arguments) -> Standing {
+    pub fn query(&self, arguments: &Arguments) -> ScrubStatus {
         if let Some(since) = arguments.since.get(&self.replica.identity().member.to_string()) {
             let mut inner = self.inner.lock();
             let last = inner.last.as_ref().map(|last| last.outcome.began);
@@ -162,11 +162,11 @@ impl Scrubs {
     }
 
     /// Returns the progress and the last outcome.
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> ScrubStatus {
         let (inner, done_bytes) = (self.inner.lock(), self.done.load(Ordering::Relaxed));
-        Standing {
+        ScrubStatus {
             now: self.host.time(),
-            running: inner.running.map(|running| Running { done_bytes, ..running }),
+            running: inner.running.map(|running| ScrubProgress { done_bytes, ..running }),
             last: inner.last.as_ref().map(|last| last.outcome.clone()),
             is_damaged: self.replica.known_damage().is_some(),
         }
@@ -208,7 +208,7 @@ impl Scrubs {
     }
 }
 
-impl Standing {
+impl ScrubStatus {
     /// Returns the findings that need a repair or the operator.
     pub fn problems(&self) -> impl Iterator<Item = &Finding> {
         self.last.iter().flat_map(|last| &last.findings).filter(|finding| match finding.kind {
@@ -219,7 +219,7 @@ impl Standing {
 
     /// Returns the scrub's line for the status output, or `None` before the first scrub.
     pub fn line(&self) -> Option<String> {
-        if let Some(Running { done_bytes, total_bytes, .. }) = self.running {
+        if let Some(ScrubProgress { done_bytes, total_bytes, .. }) = self.running {
             return Some(format!("running ({}%)", (done_bytes * 100 / total_bytes.max(1)).min(99)));
         }
         let last = self.last.as_ref()?;

@@ -7,33 +7,33 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{join_all, maybe_done, pending};
 
-use super::peers::{name, witness};
+use super::peers::{fetch_digest, name};
 use super::record::{self, Finding, FindingKind, Outcome, Record};
 use super::state::Scrubs;
-use super::verdict::{Verdict, Witness, judge};
-use crate::host::Place;
+use super::verdict::{MemberDigest, Verdict, judge};
+use crate::host::MemberPath;
 use crate::network::Network;
 use crate::repair::{Damage, Repairer};
-use kat_core::engine::Flaw;
+use kat_core::engine::ScrubError;
 use kat_core::replica::repair::Fault;
-use kat_core::replica::{Clock, Doubt, Scrubbed};
-use kat_core::store::{Digest, Mark};
+use kat_core::replica::{Clock, Doubt, ScrubResult};
+use kat_core::store::{Digest, ScrubMark};
 use kat_proto::report::Report;
 
-/// The delay from startup to a member's first scrub ever. `OVERDUE_AFTER` is the delay to a scrub
-/// that is overdue.
-const FIRST_AFTER: Duration = Duration::from_secs(600);
-const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+/// The delay from startup to a member's first scrub ever. `OVERDUE_SCRUB_DELAY` is the delay to a
+/// scrub that is overdue.
+const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(600);
+const OVERDUE_SCRUB_DELAY: Duration = Duration::from_secs(60);
 /// How often the idle task checks whether a scrub is due.
 const TICK: Duration = Duration::from_secs(5);
 /// The stagger between members' proposals of a scrub mark, so that one mark serves all members.
-const TURN: Duration = Duration::from_millis(500);
+const MARK_STAGGER: Duration = Duration::from_millis(500);
 /// How long a member waits for its peers' digests, in addition to the time its own scrub took.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a repair waits for the peers to fetch this member's digest.
-const FETCHED_WITHIN: Duration = Duration::from_secs(2);
+const DIGEST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a repair waits for `kat-agent scrub` to receive the outcome.
-const REPAIR_AFTER: Duration = Duration::from_millis(500);
+const REPAIR_DELAY_MAX: Duration = Duration::from_millis(500);
 
 struct Task<'a> {
     state: &'a Scrubs,
@@ -54,10 +54,10 @@ impl Task<'_> {
         let mut is_recheck = replica.is_suspect();
         loop {
             let is_due = match self.state.last() {
-                None => self.clock.now() - started >= FIRST_AFTER,
+                None => self.clock.now() - started >= FIRST_SCRUB_DELAY,
                 Some(last) => {
                     let is_due = last.outcome.next_in(self.state.host.time()).is_zero();
-                    is_due && self.clock.now() - started >= OVERDUE_AFTER
+                    is_due && self.clock.now() - started >= OVERDUE_SCRUB_DELAY
                 }
             };
             // Damage that another read found, and that cannot be repaired, needs a scrub record so
@@ -86,7 +86,7 @@ impl Task<'_> {
     ///
     /// # Errors
     /// The reason why the stores cannot be compared.
-    async fn obtain_mark(&self) -> Result<Option<Mark>, String> {
+    async fn obtain_mark(&self) -> Result<Option<ScrubMark>, String> {
         let replica = &self.state.replica;
         let (members, own) = (replica.reader().members(), replica.identity().member.0);
         if members.len() == 1 {
@@ -97,7 +97,7 @@ impl Task<'_> {
         }
         let before = members.iter().filter(|member| member.id <= own).fold(0, |turns, _| turns + 1);
         let turns = if replica.status().is_leader { 0 } else { before };
-        if let Some(mark) = self.clock.timeout(TURN * turns, replica.next_mark()).await {
+        if let Some(mark) = self.clock.timeout(MARK_STAGGER * turns, replica.next_mark()).await {
             return Ok(Some(mark));
         }
         let proposed = async {
@@ -112,7 +112,7 @@ impl Task<'_> {
         })
     }
 
-    async fn scrub(&self, mark: Result<Option<Mark>, String>) {
+    async fn scrub(&self, mark: Result<Option<ScrubMark>, String>) {
         let (state, replica) = (&self.state, &self.state.replica);
         let generation = replica.store_generation();
         let mut outcome = Outcome { began: self.state.host.time(), ..Outcome::default() };
@@ -140,7 +140,7 @@ impl Task<'_> {
     }
 
     /// Verifies this member's files, and returns its digest at the mark, if there is a mark.
-    async fn read(&self, mark: Option<Mark>, outcome: &mut Outcome) -> Option<Digest> {
+    async fn read(&self, mark: Option<ScrubMark>, outcome: &mut Outcome) -> Option<Digest> {
         let (Scrubs { host, replica, done, .. }, has_mark) = (self.state, mark.is_some());
         let scrubbed = host.scrub(replica.clone(), mark, Arc::clone(done)).await;
         outcome.findings.extend(findings(&scrubbed, has_mark));
@@ -148,15 +148,16 @@ impl Task<'_> {
     }
 
     /// Verifies this member's files, and compares its digest with the peers' digests.
-    async fn compare(&self, mark: Mark, generation: u64, outcome: &mut Outcome) -> Verdict {
+    async fn compare(&self, mark: ScrubMark, generation: u64, outcome: &mut Outcome) -> Verdict {
         let (replica, begin) = (&self.state.replica, self.clock.now());
         let (index, revision, mut peers) = (mark.index, mark.revision(), mark.members.clone());
         let voters = peers.iter().filter(|it| !it.is_learner).count();
         let own = replica.identity().member.0;
         let is_voter = peers.iter().any(|it| it.id == own && !it.is_learner);
         peers.retain(|it| it.id != own);
-        let ask =
-            |peer| Box::pin(maybe_done(witness(self.network, replica, peer, (index, revision))));
+        let ask = |peer| {
+            Box::pin(maybe_done(fetch_digest(self.network, replica, peer, (index, revision))))
+        };
         let mut asked: Vec<_> = peers.iter().map(ask).collect();
         let digest = tokio::select! {
             biased;
@@ -189,14 +190,14 @@ impl Task<'_> {
             outcome.findings.push(FindingKind::NotCompared.with(text));
         }
         outcome.compared_with.sort();
-        let own = Witness { name: "this member".to_owned(), is_voter, digest, scrubs: true };
+        let own = MemberDigest { name: "this member".to_owned(), is_voter, digest, scrubs: true };
         judge(&own, &witnesses, voters)
     }
 
     /// Saves and logs an outcome, and reports any damage to the repairer.
     async fn conclude(&self, record: Record) {
         let (copy, host) = (record.clone(), Arc::clone(&self.state.host));
-        let written = self.state.host.blocking(move || host.write(Place::Scrub, &copy)).await;
+        let written = self.state.host.blocking(move || host.write(MemberPath::Scrub, &copy)).await;
         if let Ok(Err(Report { what, why, .. })) = written {
             tracing::warn!(event = "scrub_not_recorded", error = why, "{what}");
         }
@@ -213,11 +214,11 @@ impl Task<'_> {
         let (bytes, result) = (outcome.bytes, outcome.label());
         tracing::info!(event = "scrub_ended", bytes, result, "the scrub has ended");
         let Some(Finding { kind, text }) = outcome.damage() else { return };
-        self.clock.timeout(REPAIR_AFTER, self.state.observed.notified()).await;
+        self.clock.timeout(REPAIR_DELAY_MAX, self.state.observed.notified()).await;
         // A member that has closed for its repair no longer has its digest.
         let (mut fetched, peers) = (self.state.fetched.subscribe(), outcome.compared_with.len());
         self.clock
-            .timeout(FETCHED_WITHIN, fetched.wait_for(|count| peers <= *count).map(drop))
+            .timeout(DIGEST_FETCH_TIMEOUT, fetched.wait_for(|count| peers <= *count).map(drop))
             .await;
         // A snapshot may have replaced the damaged files meanwhile.
         if self.state.replica.known_damage().is_some() {
@@ -228,11 +229,11 @@ impl Task<'_> {
 }
 
 /// Converts the result of reading a member's files into findings.
-fn findings(scrubbed: &Scrubbed, had_mark: bool) -> Vec<Finding> {
-    let of = |flaw: &Option<Flaw>, damage: FindingKind| {
+fn findings(scrubbed: &ScrubResult, had_mark: bool) -> Vec<Finding> {
+    let of = |flaw: &Option<ScrubError>, damage: FindingKind| {
         Some(match flaw.as_ref()? {
-            Flaw::Damaged(why) | Flaw::Segment(why, _) => damage.with(why),
-            Flaw::Unread(why) => FindingKind::Incomplete.with(why),
+            ScrubError::Damaged(why) | ScrubError::Segment(why, _) => damage.with(why),
+            ScrubError::Unread(why) => FindingKind::Incomplete.with(why),
         })
     };
     let has_yielded = had_mark && scrubbed.store.is_none() && scrubbed.digest.is_none();

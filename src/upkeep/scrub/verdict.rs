@@ -6,7 +6,7 @@ use kat_core::store::Digest;
 
 /// One member's checksums in a scrub comparison, with its name and whether it votes.
 #[derive(Clone, Debug)]
-pub(super) struct Witness {
+pub(super) struct MemberDigest {
     pub(super) name: String,
     pub(super) is_voter: bool,
     pub(super) digest: Digest,
@@ -29,7 +29,7 @@ const KEYS: &str = "keys";
 const PASSWORDS: &str = "passwords";
 const PARTS: [&str; 5] = [KEYS, "leases", "users", PASSWORDS, "members"];
 
-impl Witness {
+impl MemberDigest {
     /// Returns the member's checksum for each of [`PARTS`], or `None` where it sent none.
     fn sums(&self) -> [Option<(i64, i64, u32)>; PARTS.len()] {
         let Digest { revision, compact_revision, keys, leases, users, passwords, members } =
@@ -42,13 +42,13 @@ impl Witness {
 
 /// Judges this member's store against its peers' digests. `voters` counts all of the cluster's
 /// voters.
-pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict {
+pub(super) fn judge(own: &MemberDigest, peers: &[MemberDigest], voters: usize) -> Verdict {
     let mut verdict = Verdict::default();
     for (at, part) in PARTS.into_iter().enumerate() {
-        let sum = |witness: &Witness| witness.sums()[at];
+        let sum = |witness: &MemberDigest| witness.sums()[at];
         let all: Vec<_> = peers.iter().chain([own]).filter(|it| sum(it).is_some()).collect();
         let majority = majority(all.iter().filter(|it| it.is_voter).map(|it| sum(it)), voters);
-        let names = |selects: &dyn Fn(&Witness) -> bool| {
+        let names = |selects: &dyn Fn(&MemberDigest) -> bool| {
             let mut names: Vec<_> =
                 all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
             names.sort_unstable();
@@ -79,17 +79,17 @@ pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict 
 mod tests {
     use super::*;
 
-    fn voter(name: &str, change: fn(&mut Digest)) -> Witness {
+    fn voter(name: &str, change: fn(&mut Digest)) -> MemberDigest {
         let mut digest = Digest::default();
         change(&mut digest);
-        Witness { name: name.to_owned(), is_voter: true, digest, scrubs: true }
+        MemberDigest { name: name.to_owned(), is_voter: true, digest, scrubs: true }
     }
 
-    fn same(name: &str) -> Witness {
+    fn same(name: &str) -> MemberDigest {
         voter(name, |_| ())
     }
 
-    fn check(own: &Witness, peers: &[Witness], voters: usize) -> String {
+    fn check(own: &MemberDigest, peers: &[MemberDigest], voters: usize) -> String {
         let Verdict { findings, is_confirmed } = judge(own, peers, voters);
         let texts = findings.iter().map(|it| format!("{:?}: {}", it.kind, it.text));
         texts.chain(is_confirmed.then(|| "confirmed".to_owned())).collect::<Vec<_>>().join("; ")
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn without_a_majority_of_all_voters_no_member_is_blamed() {
         let own = voter("a", |it| it.keys = 1);
-        let learner = Witness { is_voter: false, ..same("c") };
+        let learner = MemberDigest { is_voter: false, ..same("c") };
         for (peers, voters) in [
             (vec![same("b")], 2),
             (vec![same("b")], 3),
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_does_not_scrub_counts_for_keys_only() {
-        let older = |name, change| Witness { scrubs: false, ..voter(name, change) };
+        let older = |name, change| MemberDigest { scrubs: false, ..voter(name, change) };
         let peers = [older("b", |_| ()), older("c", |_| ())];
         assert_eq!(check(&voter("a", |it| it.leases = 1), &peers, 3), "confirmed");
         assert!(check(&voter("a", |it| it.keys = 1), &peers, 3).starts_with("Differs"));

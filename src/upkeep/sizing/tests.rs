@@ -6,19 +6,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::*;
-use crate::statefulset::{Kubernetes, Unread};
+use crate::statefulset::{Kubernetes, KubernetesError};
 use kat_proto::ids::LogIndex;
 
 struct Absent;
 
 #[async_trait]
 impl Kubernetes for Absent {
-    async fn replicas(&self) -> Result<usize, Unread> {
-        Err(Unread::Silent(String::new()))
+    async fn replicas(&self) -> Result<usize, KubernetesError> {
+        Err(KubernetesError::Silent(String::new()))
     }
 
-    async fn bound_claim(&self, _: usize) -> Result<Option<String>, Unread> {
-        Err(Unread::Silent(String::new()))
+    async fn bound_claim(&self, _: usize) -> Result<Option<String>, KubernetesError> {
+        Err(KubernetesError::Silent(String::new()))
     }
 }
 

@@ -12,11 +12,11 @@ use http::header::{HeaderMap, HeaderValue, ORIGIN};
 const ANY: &str = "*";
 
 /// The local names of this machine; an IPv6 address keeps its brackets if it has no port.
-const LOCAL: [&str; 4] = ["localhost", "127.0.0.1", "::1", "[::1]"];
+const LOCAL_HOST_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "[::1]"];
 
 /// The policy that decides which browser requests are accepted, by host name and origin.
 #[derive(Clone, Debug, Default)]
-pub enum Access {
+pub enum BrowserAccess {
     /// Accepts only requests from web pages on this machine, sent to `localhost`, `127.0.0.1` or
     /// `[::1]` with any port.
     #[default]
@@ -24,62 +24,64 @@ pub enum Access {
     /// Uses the lists of the etcd flags `--host-whitelist` and `--cors`.
     Listed {
         /// Host names that are accepted without TLS.
-        hosts: Names,
+        hosts: AllowList,
         /// Origins whose pages may read responses; requests from other origins are served
         /// too.
-        origins: Names,
+        origins: AllowList,
     },
 }
 
 /// A set of allowed host names or origins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Names {
+pub enum AllowList {
     /// Every name.
     Any,
     /// The names in the list; none if it is empty.
     Only(Vec<String>),
 }
 
-impl Names {
+impl AllowList {
     /// Converts the list of an etcd flag, in which an empty list and `*` both mean any name.
-    pub fn of_flag(list: Vec<String>) -> Names {
+    pub fn of_flag(list: Vec<String>) -> AllowList {
         let is_any = list.is_empty() || list.iter().any(|name| name == ANY);
-        if is_any { Names::Any } else { Names::Only(list) }
+        if is_any { AllowList::Any } else { AllowList::Only(list) }
     }
 
     pub(crate) fn covers(&self, name: &str) -> bool {
         match self {
-            Names::Any => true,
-            Names::Only(list) => list.iter().any(|entry| entry == name),
+            AllowList::Any => true,
+            AllowList::Only(list) => list.iter().any(|entry| entry == name),
         }
     }
 }
 
-impl Access {
+impl BrowserAccess {
     /// Whether requests with this host name are accepted.
     pub(crate) fn covers_host(&self, host: &str) -> bool {
         match self {
-            Access::Local => is_local(host),
-            Access::Listed { hosts, .. } => hosts.covers(host),
+            BrowserAccess::Local => is_local(host),
+            BrowserAccess::Listed { hosts, .. } => hosts.covers(host),
         }
     }
 
     /// Whether requests from pages of this origin are accepted.
     pub(crate) fn covers_origin(&self, origin: &HeaderValue) -> bool {
         match self {
-            Access::Local => is_local_origin(origin),
-            Access::Listed { .. } => true,
+            BrowserAccess::Local => is_local_origin(origin),
+            BrowserAccess::Listed { .. } => true,
         }
     }
 
     /// Returns the response's `access-control-allow-origin` value, or `None` if the request's
     /// origin may not read the response.
-    pub(crate) fn reader(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+    pub(crate) fn allow_origin_header(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let origin = headers.get(ORIGIN);
         match self {
-            Access::Local => origin.filter(|origin| is_local_origin(origin)).cloned(),
-            Access::Listed { origins: Names::Any, .. } => Some(HeaderValue::from_static(ANY)),
-            Access::Listed { origins, .. } => {
+            BrowserAccess::Local => origin.filter(|origin| is_local_origin(origin)).cloned(),
+            BrowserAccess::Listed { origins: AllowList::Any, .. } => {
+                Some(HeaderValue::from_static(ANY))
+            }
+            BrowserAccess::Listed { origins, .. } => {
                 let origin = origin.cloned().unwrap_or(HeaderValue::from_static(""));
                 let is_listed = origin.to_str().is_ok_and(|origin| origins.covers(origin));
                 is_listed.then_some(origin)
@@ -89,10 +91,10 @@ impl Access {
 }
 
 /// The error message for a request from a web page on another host.
-pub(crate) const FOREIGN: &str = "requests from web pages of other hosts are rejected";
+pub(crate) const FOREIGN_ORIGIN_ERROR: &str = "requests from web pages of other hosts are rejected";
 
 fn is_local(host: &str) -> bool {
-    LOCAL.iter().any(|name| name.eq_ignore_ascii_case(host))
+    LOCAL_HOST_NAMES.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
 /// Whether an origin is on this machine. The origin of a local file or a sandboxed frame is `null`,
@@ -118,10 +120,10 @@ mod tests {
 
     #[test]
     fn an_empty_list_covers_nothing_except_in_an_etcd_flag() {
-        assert!(!Names::Only(Vec::new()).covers("a"));
+        assert!(!AllowList::Only(Vec::new()).covers("a"));
         let listed =
-            |names: &[&str]| Names::of_flag(names.iter().map(ToString::to_string).collect());
-        assert_eq!((listed(&[]), listed(&["a", "*"])), (Names::Any, Names::Any));
+            |names: &[&str]| AllowList::of_flag(names.iter().map(ToString::to_string).collect());
+        assert_eq!((listed(&[]), listed(&["a", "*"])), (AllowList::Any, AllowList::Any));
         assert!(listed(&["a"]).covers("a") && !listed(&["a"]).covers("b"));
     }
 }

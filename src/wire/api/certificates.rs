@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 const CERTIFICATES_MAX: usize = 1024;
 /// How long a certificate counts as in use after its last connection. The time is capped at a
 /// quarter of the certificate's lifetime, because a client may get a short-lived one for each run.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+const UNUSED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate of a client. Times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,9 +32,9 @@ pub struct ClientCertificate {
 
 /// The latest certificate of each client, by common name and IP address.
 #[derive(Default)]
-pub(crate) struct ClientCertificates(Mutex<BTreeMap<(String, Option<IpAddr>), Seen>>);
+pub(crate) struct ClientCertificates(Mutex<BTreeMap<(String, Option<IpAddr>), CertificateRecord>>);
 
-struct Seen {
+struct CertificateRecord {
     certificate: ClientCertificate,
     connections: Weak<()>,
     /// The last time at which the certificate was known to have a connection.
@@ -44,13 +44,18 @@ struct Seen {
 impl ClientCertificates {
     /// Records the certificate of a TLS handshake. The connection counts as open until the returned
     /// guard is dropped.
-    pub(crate) fn see(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
+    pub(crate) fn record_handshake(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
         let mut table = self.0.lock();
         let key = (certificate.name.clone(), certificate.address);
         let open = table.get(&key).and_then(|it| it.connections.upgrade()).unwrap_or_default();
-        table.insert(key, Seen { certificate, connections: Arc::downgrade(&open), last: now });
+        table.insert(
+            key,
+            CertificateRecord { certificate, connections: Arc::downgrade(&open), last: now },
+        );
         if table.len() > CERTIFICATES_MAX {
-            let rank = |seen: &Seen| (seen.connections.strong_count() == 0, seen.certificate.ends);
+            let rank = |seen: &CertificateRecord| {
+                (seen.connections.strong_count() == 0, seen.certificate.ends)
+            };
             let dropped = table.iter().max_by_key(|(_, seen)| rank(seen)).map(|it| it.0.clone());
             dropped.and_then(|key| table.remove(&key));
         }
@@ -74,7 +79,7 @@ impl ClientCertificates {
             let (ends, last) = latest[name];
             let is_renewed = ends > seen.certificate.ends && last > seen.last;
             let ClientCertificate { begins, ends, .. } = seen.certificate;
-            let kept_for = KEPT_FOR.min(Duration::from_secs(ends.abs_diff(begins) / 4));
+            let kept_for = UNUSED_RETENTION.min(Duration::from_secs(ends.abs_diff(begins) / 4));
             !is_renewed && now.saturating_duration_since(seen.last) <= kept_for
         });
         table.values().map(|seen| seen.certificate.clone()).collect()
@@ -95,14 +100,14 @@ mod tests {
         let (table, begin) = (ClientCertificates::default(), Instant::now());
         let at = |hours: u64| begin + Duration::from_secs(hours * 3600);
         let ends = |hours| table.in_use(at(hours)).iter().map(|it| it.ends).collect::<Vec<_>>();
-        let old = table.see(certificate("api", 1, 10), at(0));
-        drop(table.see(certificate("job", 1, 30), at(0)));
-        let _new = table.see(certificate("api", 2, 20), at(1));
+        let old = table.record_handshake(certificate("api", 1, 10), at(0));
+        drop(table.record_handshake(certificate("job", 1, 30), at(0)));
+        let _new = table.record_handshake(certificate("api", 2, 20), at(1));
         assert_eq!(ends(2), [10, 20, 30]);
         assert_eq!(ends(100), [10, 20], "a connection is open");
         drop(old);
         assert_eq!(ends(101), [20]);
-        drop(table.see(certificate("api", 2, 40), at(102)));
+        drop(table.record_handshake(certificate("api", 2, 40), at(102)));
         assert_eq!(ends(102), [40]);
     }
 
@@ -110,8 +115,8 @@ mod tests {
     fn a_short_lived_certificate_is_forgotten_before_it_is_late() {
         let (table, begin) = (ClientCertificates::default(), Instant::now());
         let of_an_hour = |name| ClientCertificate { begins: 0, ..certificate(name, 1, 3600) };
-        drop(table.see(of_an_hour("once"), begin));
-        let _open = table.see(of_an_hour("open"), begin);
+        drop(table.record_handshake(of_an_hour("once"), begin));
+        let _open = table.record_handshake(of_an_hour("open"), begin);
         let count = |minutes: u64| table.in_use(begin + Duration::from_secs(minutes * 60)).len();
         assert_eq!((count(10), count(20)), (2, 1));
     }
@@ -120,7 +125,7 @@ mod tests {
     fn a_full_table_keeps_the_certificates_that_expire_first() {
         let (table, now) = (ClientCertificates::default(), Instant::now());
         for ends in (0..1100).rev() {
-            drop(table.see(certificate(&format!("client-{ends}"), 1, ends), now));
+            drop(table.record_handshake(certificate(&format!("client-{ends}"), 1, ends), now));
         }
         let kept = table.in_use(now);
         assert_eq!(kept.len(), CERTIFICATES_MAX);

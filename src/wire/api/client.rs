@@ -34,12 +34,12 @@ pub(crate) struct ClientInfo {
     /// The client's address, if it has one.
     pub(crate) remote: Option<SocketAddr>,
     /// Whether the client is external, the JSON gateway or the in-process agent.
-    pub(crate) source: Source,
+    pub(crate) source: ClientKind,
 }
 
 /// Where the requests of a connection come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum ClientKind {
     /// A client outside this process.
     #[default]
     Client,
@@ -81,7 +81,7 @@ impl VerifiedUser {
 
     /// Adds an empty slot to a call's extensions and returns it; `None` if the call has no token.
     pub(crate) fn add_to<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
-        let has_token = TOKENS.iter().any(|name| call.headers().contains_key(*name));
+        let has_token = TOKEN_HEADERS.iter().any(|name| call.headers().contains_key(*name));
         let user = has_token.then(VerifiedUser::default)?;
         call.extensions_mut().insert(user.clone());
         Some(user)
@@ -91,25 +91,25 @@ impl VerifiedUser {
 /// Marks a call of this member's agent. The server adds it to calls of the agent's own
 /// connection; clients cannot send it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ByAgent;
+pub(crate) struct AgentCallMarker;
 
 /// Marks a call of a client that has connected without TLS.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plaintext;
+pub(crate) struct PlaintextCallMarker;
 
 /// The user that a client certificate names.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CommonName(pub(crate) Arc<str>);
 
 /// The headers that may hold a token: gRPC clients send the first, HTTP clients the second.
-const TOKENS: [&str; 2] = ["token", "authorization"];
+const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// The header that JSON gateways send. The certificate of such a call is the gateway's, not the
 /// client's.
-const GATEWAY: &str = "grpcgateway-accept";
+const GATEWAY_HEADER: &str = "grpcgateway-accept";
 
-impl From<Source> for ClientInfo {
-    fn from(source: Source) -> ClientInfo {
+impl From<ClientKind> for ClientInfo {
+    fn from(source: ClientKind) -> ClientInfo {
         ClientInfo { source, ..ClientInfo::default() }
     }
 }
@@ -119,16 +119,22 @@ impl ClientInfo {
     /// only attribute the load: a certificate gives no permissions through the gateway.
     pub(crate) fn through_gateway(&self) -> ClientInfo {
         let (common_name, remote) = (self.common_name.clone(), self.remote);
-        ClientInfo { common_name, remote, is_secured: self.is_secured, ..Source::Gateway.into() }
+        ClientInfo {
+            common_name,
+            remote,
+            is_secured: self.is_secured,
+            ..ClientKind::Gateway.into()
+        }
     }
 
-    /// Adds the certificate's common name, or the `ByAgent` marker, to a call's extensions.
+    /// Adds the certificate's common name, or the `AgentCallMarker` marker, to a call's extensions.
     pub(crate) fn add_to(&self, call: &mut Extensions) {
-        if let Some(name) = self.common_name.as_ref().filter(|_| self.source == Source::Client) {
+        if let Some(name) = self.common_name.as_ref().filter(|_| self.source == ClientKind::Client)
+        {
             call.insert(CommonName(Arc::clone(name)));
         }
-        if self.source == Source::Agent {
-            call.insert(ByAgent);
+        if self.source == ClientKind::Agent {
+            call.insert(AgentCallMarker);
         }
     }
 }
@@ -142,16 +148,16 @@ impl Default for Credentials {
 impl Credentials {
     /// Reads the credentials of a call.
     pub(crate) fn read(headers: &HeaderMap, extensions: &Extensions) -> Credentials {
-        if extensions.get::<ByAgent>().is_some() {
+        if extensions.get::<AgentCallMarker>().is_some() {
             return Credentials::Agent;
         }
-        let value = TOKENS.iter().find_map(|name| headers.get(*name));
+        let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name));
         let token = value.map(|value| {
             let token = String::from_utf8_lossy(value.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
         });
         let common_name = extensions.get::<CommonName>();
-        let common_name = common_name.filter(|_| !headers.contains_key(GATEWAY)).cloned();
+        let common_name = common_name.filter(|_| !headers.contains_key(GATEWAY_HEADER)).cloned();
         let user = value.map(|_| extensions.get::<VerifiedUser>().cloned().unwrap_or_default());
         Credentials::Client { token, common_name, user }
     }
@@ -257,7 +263,7 @@ mod tests {
         let client = Credentials::read(&claims, &Extensions::new());
         assert!(matches!(client, Credentials::Client { .. }));
         let mut extensions = Extensions::new();
-        extensions.insert(ByAgent);
+        extensions.insert(AgentCallMarker);
         assert_eq!(Credentials::read(&claims, &extensions), Credentials::Agent);
     }
 }

@@ -18,14 +18,14 @@ use tokio::time::timeout;
 use crate::transport::Transport;
 
 /// The query that returns whether a member has an open call for a key.
-const QUERY: &str = "contends";
+const CONTENDS_QUERY: &str = "contends";
 /// The timeout of the `contends` query. A call on a slower member loses its place in the lock's
 /// queue, and queues again.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Limits the concurrent `contends` queries, each of which connects to every member. Further
 /// queries wait up to `QUERY_TIMEOUT`.
-static QUERIES: Semaphore = Semaphore::const_new(16);
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// The SHA-256 of a key, which may be too long for a query.
 type KeyHash = [u8; 32];
@@ -45,9 +45,9 @@ impl Contenders {
     /// Registers the handler of the `contends` query, which other members send.
     pub(crate) fn register(self: &Arc<Self>, peers: &Transport) {
         let own = Arc::clone(self);
-        peers
-            .queries()
-            .register(QUERY, move |question| std::future::ready(Ok(own.inherit(question))));
+        peers.queries().register(CONTENDS_QUERY, move |question| {
+            std::future::ready(Ok(own.inherit(question)))
+        });
     }
 
     /// Records that a call for `key` has begun.
@@ -74,8 +74,8 @@ impl Contenders {
         if self.inherit(question) {
             return true;
         }
-        let Ok(_turn) = timeout(QUERY_TIMEOUT, QUERIES.acquire()).await else { return false };
-        let answers = peers.query_all(QUERY, &question, QUERY_TIMEOUT).await;
+        let Ok(_turn) = timeout(QUERY_TIMEOUT, QUERY_PERMITS.acquire()).await else { return false };
+        let answers = peers.query_all(CONTENDS_QUERY, &question, QUERY_TIMEOUT).await;
         answers.iter().any(|it| it.answer == Ok(true))
     }
 

@@ -26,7 +26,7 @@ const OPS_MAX: usize = 16;
 
 /// The store operation that a decoded and validated call requests.
 #[derive(Debug)]
-pub enum Wish {
+pub enum DecodedCall {
     /// A write, which goes through the log.
     Write(Request),
     /// A Range request.
@@ -49,49 +49,59 @@ pub enum Wish {
     Nothing,
 }
 
-type Taken = Result<Wish, Status>;
-type Take = fn(Bytes) -> Taken;
+type DecodeResult = Result<DecodedCall, Status>;
+type DecodeFn = fn(Bytes) -> DecodeResult;
 
 /// The gRPC methods that reach the store, each with the function that decodes and validates its
 /// message.
-const CALLS: &[(&str, Take)] = &[
-    ("/etcdserverpb.KV/Put", |m| checked(m, validate::put, |put| Wish::Write(Request::Put(put)))),
-    ("/etcdserverpb.KV/Range", |m| checked(m, validate::range, Wish::Range)),
+const CALLS: &[(&str, DecodeFn)] = &[
+    ("/etcdserverpb.KV/Put", |m| {
+        checked(m, validate::put, |put| DecodedCall::Write(Request::Put(put)))
+    }),
+    ("/etcdserverpb.KV/Range", |m| checked(m, validate::range, DecodedCall::Range)),
     ("/etcdserverpb.KV/Txn", txn),
     ("/etcdserverpb.KV/DeleteRange", |m| {
-        checked(m, validate::delete_range, |deletion| Wish::Write(Request::DeleteRange(deletion)))
+        checked(m, validate::delete_range, |deletion| {
+            DecodedCall::Write(Request::DeleteRange(deletion))
+        })
     }),
-    ("/etcdserverpb.KV/RangeStream", |m| checked(m, validate::range_stream, Wish::Stream)),
-    ("/etcdserverpb.KV/Compact", |m| decoded(m, |it| Wish::Write(Request::Compact(it)))),
-    ("/etcdserverpb.Lease/LeaseGrant", |m| decoded(m, |it| Wish::Write(Request::LeaseGrant(it)))),
-    ("/etcdserverpb.Lease/LeaseRevoke", |m| decoded(m, |it| Wish::Write(Request::LeaseRevoke(it)))),
+    ("/etcdserverpb.KV/RangeStream", |m| checked(m, validate::range_stream, DecodedCall::Stream)),
+    ("/etcdserverpb.KV/Compact", |m| decoded(m, |it| DecodedCall::Write(Request::Compact(it)))),
+    ("/etcdserverpb.Lease/LeaseGrant", |m| {
+        decoded(m, |it| DecodedCall::Write(Request::LeaseGrant(it)))
+    }),
+    ("/etcdserverpb.Lease/LeaseRevoke", |m| {
+        decoded(m, |it| DecodedCall::Write(Request::LeaseRevoke(it)))
+    }),
     ("/etcdserverpb.Lease/LeaseKeepAlive", |m| {
-        decoded(m, |it: pb::LeaseKeepAliveRequest| Wish::Lease(it.id))
+        decoded(m, |it: pb::LeaseKeepAliveRequest| DecodedCall::Lease(it.id))
     }),
     ("/etcdserverpb.Lease/LeaseTimeToLive", |m| {
-        decoded(m, |it: pb::LeaseTimeToLiveRequest| Wish::Lease(it.id))
+        decoded(m, |it: pb::LeaseTimeToLiveRequest| DecodedCall::Lease(it.id))
     }),
     ("/etcdserverpb.Watch/Watch", |m| decoded(m, watch)),
-    ("/etcdserverpb.Maintenance/Alarm", |m| decoded(m, |it| Wish::Write(Request::Alarm(it)))),
+    ("/etcdserverpb.Maintenance/Alarm", |m| {
+        decoded(m, |it| DecodedCall::Write(Request::Alarm(it)))
+    }),
     ("/etcdserverpb.Maintenance/HashKV", |m| {
-        decoded(m, |it: pb::HashKvRequest| Wish::Hash(it.revision))
+        decoded(m, |it: pb::HashKvRequest| DecodedCall::Hash(it.revision))
     }),
     ("/etcdserverpb.Cluster/MemberAdd", |m| {
         let check = |it: &pb::MemberAddRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
-        checked(m, check, |_| Wish::Nothing)
+        checked(m, check, |_| DecodedCall::Nothing)
     }),
     ("/etcdserverpb.Cluster/MemberUpdate", |m| {
         let check = |it: &pb::MemberUpdateRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
-        checked(m, check, |_| Wish::Nothing)
+        checked(m, check, |_| DecodedCall::Nothing)
     }),
     ("/etcdserverpb.Auth/Authenticate", |m| {
-        decoded(m, |it: pb::AuthenticateRequest| Wish::User(it.name))
+        decoded(m, |it: pb::AuthenticateRequest| DecodedCall::User(it.name))
     }),
     ("/etcdserverpb.Auth/AuthEnable", |m| account(m, Change::Enable)),
     ("/etcdserverpb.Auth/AuthDisable", |m| account(m, Change::Disable)),
     ("/etcdserverpb.Auth/UserAdd", |m| account(m, Change::UserAdd)),
     ("/etcdserverpb.Auth/UserGet", |m| {
-        decoded(m, |it: pb::AuthUserGetRequest| Wish::User(it.name))
+        decoded(m, |it: pb::AuthUserGetRequest| DecodedCall::User(it.name))
     }),
     ("/etcdserverpb.Auth/UserDelete", |m| account(m, Change::UserDelete)),
     ("/etcdserverpb.Auth/UserChangePassword", |m| account(m, Change::UserChangePassword)),
@@ -99,7 +109,7 @@ const CALLS: &[(&str, Take)] = &[
     ("/etcdserverpb.Auth/UserRevokeRole", |m| account(m, Change::UserRevokeRole)),
     ("/etcdserverpb.Auth/RoleAdd", |m| account(m, Change::RoleAdd)),
     ("/etcdserverpb.Auth/RoleGet", |m| {
-        decoded(m, |it: pb::AuthRoleGetRequest| Wish::Role(it.role))
+        decoded(m, |it: pb::AuthRoleGetRequest| DecodedCall::Role(it.role))
     }),
     ("/etcdserverpb.Auth/RoleDelete", |m| account(m, Change::RoleDelete)),
     ("/etcdserverpb.Auth/RoleGrantPermission", |m| account(m, Change::RoleGrantPermission)),
@@ -114,7 +124,7 @@ pub fn number(path: &str) -> Option<u8> {
 
 /// Assembles a call's message from the chunks of its body, then decodes and validates it. `call` is
 /// an index into `METHODS`, which wraps around.
-pub fn take(call: u8, body: &[&[u8]]) -> Result<Wish, Status> {
+pub fn take(call: u8, body: &[&[u8]]) -> Result<DecodedCall, Status> {
     let mut reader = MessageReader::new(BYTES_MAX);
     for piece in body {
         reader.take(Bytes::copy_from_slice(piece))?;
@@ -123,48 +133,52 @@ pub fn take(call: u8, body: &[&[u8]]) -> Result<Wish, Status> {
 }
 
 /// Decodes and checks the message of a call.
-pub fn take_message(call: u8, message: Bytes) -> Result<Wish, Status> {
+pub fn take_message(call: u8, message: Bytes) -> Result<DecodedCall, Status> {
     let method = &METHODS[usize::from(call) % METHODS.len()];
     match CALLS.iter().find(|(path, _)| method.path.path() == *path) {
         Some((_, take)) => take(message),
         None => DynamicMessage::decode(method.input.clone(), message)
-            .map(|_| Wish::Nothing)
+            .map(|_| DecodedCall::Nothing)
             .map_err(|error| status::undecodable(&error.to_string(), method.kind)),
     }
 }
 
-fn decoded<M: Message + Default>(message: Bytes, wish: impl FnOnce(M) -> Wish) -> Taken {
+fn decoded<M: Message + Default>(
+    message: Bytes,
+    wish: impl FnOnce(M) -> DecodedCall,
+) -> DecodeResult {
     request::decode(message).map(wish)
 }
 
 fn checked<M: Message + Default, E: Into<Status>>(
     message: Bytes,
     check: impl FnOnce(&M) -> Result<(), E>,
-    wish: impl FnOnce(M) -> Wish,
-) -> Taken {
+    wish: impl FnOnce(M) -> DecodedCall,
+) -> DecodeResult {
     let message = request::decode(message)?;
     check(&message).map_err(Into::into)?;
     Ok(wish(message))
 }
 
-fn account<M: Message + Default>(message: Bytes, change: fn(M) -> Change) -> Taken {
-    let write = |it| Wish::Write(Request::Accounts(log::Accounts { change: Some(change(it)) }));
+fn account<M: Message + Default>(message: Bytes, change: fn(M) -> Change) -> DecodeResult {
+    let write =
+        |it| DecodedCall::Write(Request::Accounts(log::Accounts { change: Some(change(it)) }));
     decoded(message, write)
 }
 
-fn txn(message: Bytes) -> Taken {
-    txn_size::txn(&message, OPS_MAX)?;
+fn txn(message: Bytes) -> DecodeResult {
+    txn_size::check_encoded_txn(&message, OPS_MAX)?;
     let wish = |txn| {
-        if only_reads(&txn) { Wish::Txn(txn) } else { Wish::Write(Request::Txn(txn)) }
+        if only_reads(&txn) { DecodedCall::Txn(txn) } else { DecodedCall::Write(Request::Txn(txn)) }
     };
     checked(message, |txn| validate::txn(txn, OPS_MAX), wish)
 }
 
-fn watch(request: pb::WatchRequest) -> Wish {
+fn watch(request: pb::WatchRequest) -> DecodedCall {
     match request.request_union {
-        Some(RequestUnion::CreateRequest(create)) => Wish::Watch(create),
+        Some(RequestUnion::CreateRequest(create)) => DecodedCall::Watch(create),
         Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => {
-            Wish::Nothing
+            DecodedCall::Nothing
         }
     }
 }
@@ -175,6 +189,10 @@ fn only_reads(txn: &pb::TxnRequest) -> bool {
         other => matches!(other, Some(pb::request_op::Request::RequestRange(_))),
     })
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::DecodedCall as Wish;
 
 #[cfg(test)]
 mod tests {

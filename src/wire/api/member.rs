@@ -7,16 +7,16 @@ use std::time::Instant;
 use crate::api::blocking::run_blocking;
 use crate::api::client::{Audience, Credentials};
 use crate::api::contenders::Contenders;
-use crate::api::load::slow_lines::SlowLines;
-use crate::api::memory::budget::{Budget, Share};
-use crate::api::memory::pool::Pool;
+use crate::api::load::slow_lines::SlowCallLogLimiter;
+use crate::api::memory::budget::{BudgetShare, ResponseBudget};
+use crate::api::memory::pool::MemoryPool;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::transport::Transport;
 use futures::future::BoxFuture;
-use kat_core::replica::{self, Failure, Holder, Replica, Ticket, Unavailable, WatchOptions};
+use kat_core::replica::{self, Failure, Replica, Ticket, Unavailable, WatchOptions, WatchOwner};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
@@ -40,9 +40,9 @@ pub(crate) struct Member {
     /// The metrics of the API.
     pub(crate) metrics: Metrics,
     /// The memory budget for large responses.
-    pub(crate) budget: Budget,
+    pub(crate) budget: ResponseBudget,
     /// Accounts for the memory that clients hold; `None` without a memory limit.
-    pub(crate) pool: Option<Arc<Pool>>,
+    pub(crate) pool: Option<Arc<MemoryPool>>,
     /// The widest set of clients that any client listener admits.
     pub(crate) audience: Mutex<Audience>,
     /// This member's client URL in the member list that a node sends to clients without TLS.
@@ -50,7 +50,7 @@ pub(crate) struct Member {
     /// The open calls of `Lock` and `Campaign`.
     pub(crate) contenders: Arc<Contenders>,
     /// The rate limiter for warnings about slow calls.
-    pub(crate) slow_lines: SlowLines,
+    pub(crate) slow_lines: SlowCallLogLimiter,
 }
 
 impl Member {
@@ -123,7 +123,7 @@ impl Member {
                     password: None,
                 })
             }
-            TokenKind::Signed(jwt) => match jwt.recall(token) {
+            TokenKind::Signed(jwt) => match jwt.cached_content(token) {
                 None => {
                     let (jwt, token) = (Arc::clone(jwt), token.to_owned());
                     run_blocking(move || jwt.verify(&token)).await?
@@ -136,11 +136,11 @@ impl Member {
         let TokenContent { user, auth_revision, password } = known;
         let caller = Caller { user, auth_revision, ..Caller::default() };
         if let Some(password) = password
-            && self.has_replaced(&password, &caller)
+            && self.is_password_replaced(&password, &caller)
         {
             // The token may also be newer than what this member has applied.
             self.replica.linearize().await?;
-            if self.has_replaced(&password, &caller) {
+            if self.is_password_replaced(&password, &caller) {
                 return Err(status::INVALID_AUTH_TOKEN.into());
             }
         }
@@ -150,25 +150,30 @@ impl Member {
 
     /// Whether the caller is an administrator whose password has changed since its signed token was
     /// issued. Tokens of other users become invalid with any change of users or roles.
-    fn has_replaced(&self, password: &str, caller: &Caller) -> bool {
+    fn is_password_replaced(&self, password: &str, caller: &Caller) -> bool {
         let reader = self.reader();
         reader.may_administer(caller).is_ok()
-            && reader.password_mark(&caller.user).is_none_or(|hash| jwt::mark(&hash) != password)
+            && reader
+                .password_mark(&caller.user)
+                .is_none_or(|hash| jwt::password_fingerprint(&hash) != password)
     }
 
     /// Returns the user who owns a watch stream. The stream checks the user's permissions again
     /// whenever they may have been reduced.
-    pub(crate) async fn holder(&self, credentials: &Credentials) -> Result<Holder, Status> {
+    pub(crate) async fn watch_owner(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<WatchOwner, Status> {
         let caller = self.caller(credentials).await?;
         if credentials.token().is_none() {
             // The user that the certificate names applies as soon as authentication is on.
             let user = credentials.common_name().unwrap_or_default().to_owned();
-            return Ok(Holder { caller: Caller { user, ..caller }, password: None });
+            return Ok(WatchOwner { caller: Caller { user, ..caller }, password: None });
         }
         let password = self.reader().password_mark(&caller.user);
         // The token is still valid, so `password` is the one that it was issued for.
         let caller = self.caller(credentials).await?;
-        Ok(Holder { caller, password })
+        Ok(WatchOwner { caller, password })
     }
 
     /// The options of a watch stream.
@@ -182,7 +187,10 @@ impl Member {
 
     /// Returns the caller. While authentication is on, refuses a call without a token or
     /// certificate.
-    pub(crate) async fn identified(&self, credentials: &Credentials) -> Result<Caller, Status> {
+    pub(crate) async fn authenticated_caller(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<Caller, Status> {
         let caller = self.caller(credentials).await?;
         // A signed token or a certificate may have an empty user name, which is valid.
         let is_shown =
@@ -260,10 +268,10 @@ impl Member {
     }
 
     async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
-        let begin = Begin::of(self);
+        let begin = ProposalStart::of(self);
         let turn = self.await_turn(caller, &request, &begin).await?;
         let outcome = self.replica.propose_in_turn(caller, request, turn).await;
-        outcome.map_err(|failure| self.explain(failure, &begin))
+        outcome.map_err(|failure| self.failure_status(failure, &begin))
     }
 
     /// Waits until the fair scheduler admits a request, and only then checks the prefix quotas:
@@ -272,10 +280,10 @@ impl Member {
         &self,
         caller: &Caller,
         request: &Request,
-        begin: &Begin,
+        begin: &ProposalStart,
     ) -> Result<Option<Ticket>, Status> {
         let turn = self.replica.await_turn(caller, request).await;
-        let turn = turn.map_err(|failure| self.explain(failure, begin))?;
+        let turn = turn.map_err(|failure| self.failure_status(failure, begin))?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
             boxed(self.check_prefix_quotas(caller, request)).await?;
         }
@@ -289,10 +297,10 @@ impl Member {
         &self,
         credentials: &Credentials,
         request: Request,
-        share: &mut Option<Share>,
+        share: &mut Option<BudgetShare>,
     ) -> Result<Reply, Status> {
-        let caller = self.proposer(credentials, &request).await?;
-        let begin = Begin::of(self);
+        let caller = self.authorize_proposal(credentials, &request).await?;
+        let begin = ProposalStart::of(self);
         let turn = self.await_turn(&caller, &request, &begin).await?;
         if turn.is_some() {
             // The store may have reached its quota during the wait.
@@ -300,18 +308,18 @@ impl Member {
         }
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
         if share.is_none() {
-            return outcome.await.map_err(|failure| self.explain(failure, &begin));
+            return outcome.await.map_err(|failure| self.failure_status(failure, &begin));
         }
         let held = share.take();
         let done = tokio::spawn(async move { (outcome.await, held) }).await;
         let (reply, held) = done.map_err(|error| Status::internal(error.to_string()))?;
         *share = held;
-        reply.map_err(|failure| self.explain(failure, &begin))
+        reply.map_err(|failure| self.failure_status(failure, &begin))
     }
 
     /// Converts the failure of a proposal that started at `begin` to a gRPC status. For a timeout,
     /// the status says whether a leader change or a lost connection may be the cause.
-    pub(crate) fn explain(&self, failure: Failure, begin: &Begin) -> Status {
+    pub(crate) fn failure_status(&self, failure: Failure, begin: &ProposalStart) -> Status {
         if failure != Failure::Unavailable(Unavailable::TimedOut) {
             return failure.into();
         }
@@ -336,13 +344,13 @@ impl Member {
     /// Returns the caller, unless its request is certain to be refused. All members check
     /// the permissions again when they apply the request. Refusing it here saves a write to
     /// the log, which clients without any permissions could otherwise keep busy.
-    pub(crate) async fn proposer(
+    pub(crate) async fn authorize_proposal(
         &self,
         credentials: &Credentials,
         request: &Request,
     ) -> Result<Caller, Status> {
         let caller = self.caller(credentials).await?;
-        let is_reserved = |prefix| !caller.is_agent && writes_below(prefix, request);
+        let is_reserved = |prefix| !caller.is_agent && puts_under_prefix(prefix, request);
         if self.options.agent_keys.is_some_and(is_reserved) {
             return Err(status::AGENT_KEYS.into());
         }
@@ -385,7 +393,7 @@ impl Member {
         credentials: &Credentials,
         request: &Request,
     ) -> Result<(), Status> {
-        let caller = self.proposer(credentials, request).await?;
+        let caller = self.authorize_proposal(credentials, request).await?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
             boxed(self.check_prefix_quotas(&caller, request)).await?;
         }
@@ -406,34 +414,34 @@ impl Member {
 }
 
 /// Whether a request may put a key with this prefix. Deletions do not count.
-fn writes_below(prefix: &str, request: &Request) -> bool {
+fn puts_under_prefix(prefix: &str, request: &Request) -> bool {
     match request {
         Request::Put(put) => put.key.starts_with(prefix.as_bytes()),
-        Request::Txn(txn) => txn_writes_below(prefix, txn),
+        Request::Txn(txn) => txn_puts_under_prefix(prefix, txn),
         _ => false,
     }
 }
 
-fn txn_writes_below(prefix: &str, txn: &pb::TxnRequest) -> bool {
+fn txn_puts_under_prefix(prefix: &str, txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Op::RequestPut(put)) => put.key.starts_with(prefix.as_bytes()),
-        Some(Op::RequestTxn(nested)) => txn_writes_below(prefix, nested),
+        Some(Op::RequestTxn(nested)) => txn_puts_under_prefix(prefix, nested),
         _ => false,
     })
 }
 
 /// The time, raft leader and term at the start of a proposal, used to explain a timeout.
-pub(crate) struct Begin {
+pub(crate) struct ProposalStart {
     time: Instant,
     leader: Option<MemberId>,
     term: Term,
 }
 
-impl Begin {
+impl ProposalStart {
     /// Captures the current time, leader and term.
-    pub(crate) fn of(member: &Member) -> Begin {
+    pub(crate) fn of(member: &Member) -> ProposalStart {
         let replica::Status { leader, term, .. } = member.replica.status();
-        Begin { time: Instant::now(), leader, term }
+        ProposalStart { time: Instant::now(), leader, term }
     }
 }
 
@@ -468,7 +476,7 @@ mod tests {
         let put = |key: &'static str| pb::PutRequest { key: key.into(), ..Default::default() };
         let set = |key| Op::RequestPut(put(key));
         let delete = pb::DeleteRangeRequest { key: "/a/".into(), ..Default::default() };
-        let found = |request| writes_below("/a/", &request);
+        let found = |request| puts_under_prefix("/a/", &request);
         assert!(found(Request::Put(put("/a/b"))));
         assert!(!found(Request::Put(put("/a"))) && !found(Request::Put(put("/b/a/"))));
         assert!(found(Request::Txn(txn(vec![set("b")], vec![set("/a/b")]))));

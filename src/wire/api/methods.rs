@@ -26,7 +26,7 @@ pub(crate) struct Method {
     /// Whether the method is unary or streaming.
     pub(crate) kind: Kind,
     /// Set if the method is served without tonic.
-    pub(crate) direct: Option<Direct>,
+    pub(crate) direct: Option<DirectMethod>,
     /// The descriptor of the method's request message.
     pub(crate) input: MessageDescriptor,
     /// The descriptor of the method's response message.
@@ -46,7 +46,7 @@ pub(crate) enum Kind {
 
 /// The calls that are served without tonic, because they are by far the most frequent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direct {
+pub(crate) enum DirectMethod {
     /// The method `KV.Put`.
     Put,
     /// The method `KV.Range`.
@@ -67,7 +67,7 @@ impl Method {
                 (false, true) => Kind::ServerStream,
                 (true, _) => Kind::BidiStream,
             },
-            direct: Direct::at(&path),
+            direct: DirectMethod::at(&path),
             path: path.parse().expect("the names of methods are valid in paths"),
             input: method.input(),
             output: method.output(),
@@ -90,19 +90,20 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.rsplit_once('/')
 }
 
-impl Direct {
+impl DirectMethod {
     /// The path of the method.
     pub(crate) fn path(self) -> &'static str {
         match self {
-            Direct::Put => "/etcdserverpb.KV/Put",
-            Direct::Range => "/etcdserverpb.KV/Range",
-            Direct::Txn => "/etcdserverpb.KV/Txn",
-            Direct::DeleteRange => "/etcdserverpb.KV/DeleteRange",
+            DirectMethod::Put => "/etcdserverpb.KV/Put",
+            DirectMethod::Range => "/etcdserverpb.KV/Range",
+            DirectMethod::Txn => "/etcdserverpb.KV/Txn",
+            DirectMethod::DeleteRange => "/etcdserverpb.KV/DeleteRange",
         }
     }
 
-    fn at(path: &str) -> Option<Direct> {
-        let all = [Direct::Put, Direct::Range, Direct::Txn, Direct::DeleteRange];
+    fn at(path: &str) -> Option<DirectMethod> {
+        let all =
+            [DirectMethod::Put, DirectMethod::Range, DirectMethod::Txn, DirectMethod::DeleteRange];
         all.into_iter().find(|direct| direct.path() == path)
     }
 }
@@ -120,7 +121,7 @@ mod tests {
         let snapshot = find("/etcdserverpb.Maintenance/Snapshot").unwrap();
         assert_eq!((snapshot.kind, snapshot.direct), (Kind::ServerStream, None));
         let put = find("/etcdserverpb.KV/Put").unwrap();
-        assert_eq!((put.kind, put.direct), (Kind::Unary, Some(Direct::Put)));
+        assert_eq!((put.kind, put.direct), (Kind::Unary, Some(DirectMethod::Put)));
         assert!(find("/etcdserverpb.KV/Pu").is_none());
     }
 

@@ -50,7 +50,7 @@ mod services;
 mod status;
 mod tokens;
 
-pub use self::access::{Access, Names};
+pub use self::access::{AllowList, BrowserAccess};
 pub use self::certificates::ClientCertificate;
 pub use self::http::standby::standby_routes;
 pub use self::listen::http_server::{serve_calls, serve_pages};
@@ -58,10 +58,10 @@ pub use self::listen::listener::{Listener, ListenerConfig, Protocols, probe};
 #[cfg(test)]
 pub(crate) use self::listen::peer_server::serve_peers;
 pub use self::load::counts::{Address, Client, Counts, Latencies};
-pub use self::load::window::{By, Load, LoadEntry, LoadReport, Writer};
+pub use self::load::window::{Load, LoadEntry, LoadGrouping, LoadReport, TopWriter};
 pub use self::metrics::registry::Gauge;
-pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
-pub use self::proxy::{Advertised, Registry, serve_proxy_as};
+pub use self::options::{Feature, HttpOptions, Options, TokenKind, request_timeout};
+pub use self::proxy::{ProxyMemberList, Registry, serve_proxy_as};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::{Api, HostLink};
 #[doc(hidden)]
@@ -80,3 +80,10 @@ pub use crate::net::version::Version;
 pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};
 // The name of `AgentClient` in release fe73450.
 pub use crate::net::agent_client::AgentClient as PageClient;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    AllowList as Names, BrowserAccess as Access, HttpOptions as Web, LoadGrouping as By,
+    ProxyMemberList as Advertised, TopWriter as Writer,
+};

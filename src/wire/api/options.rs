@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::access::Access;
+use crate::api::access::BrowserAccess;
 use crate::api::tokens::jwt::Jwt;
 
 /// How long a request may take beyond two election timeouts, as in etcd.
@@ -58,7 +58,7 @@ pub struct Options {
     /// The feature gates, which are exported as metrics.
     pub features: Vec<Feature>,
     /// The settings of the HTTP endpoints and the JSON gateway.
-    pub web: Web,
+    pub web: HttpOptions,
 }
 
 /// An etcd feature gate and its state.
@@ -74,16 +74,16 @@ pub struct Feature {
 
 /// The settings of the HTTP endpoints and the JSON gateway.
 #[derive(Clone, Debug)]
-pub struct Web {
+pub struct HttpOptions {
     /// The host names and origins that are accepted in browser requests.
-    pub access: Access,
+    pub access: BrowserAccess,
     /// Whether the JSON gateway is enabled.
     pub has_gateway: bool,
 }
 
-impl Default for Web {
-    fn default() -> Web {
-        Web { access: Access::Local, has_gateway: true }
+impl Default for HttpOptions {
+    fn default() -> HttpOptions {
+        HttpOptions { access: BrowserAccess::Local, has_gateway: true }
     }
 }
 
@@ -120,7 +120,7 @@ impl Default for Options {
             slow_apply: Duration::from_millis(100),
             is_extensive: false,
             features: Vec::new(),
-            web: Web::default(),
+            web: HttpOptions::default(),
         }
     }
 }

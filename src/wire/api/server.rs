@@ -14,28 +14,28 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::api::certificates::ClientCertificate;
-use crate::api::client::Source;
+use crate::api::client::ClientKind;
 use crate::api::grpc::services::Services;
 use crate::api::http::router;
 use crate::api::listen::clients::ClientLimit;
-use crate::api::listen::connection::{self, Shared};
+use crate::api::listen::connection::{self, ServerState};
 use crate::api::listen::handshake;
 use crate::api::listen::http_server::serve_pages;
 use crate::api::listen::listener::Listener;
 use crate::api::listen::peer_server::serve_peers;
 use crate::api::listen::workers::Workers;
 use crate::api::load::window::Load;
-use crate::api::methods::Direct;
+use crate::api::methods::DirectMethod;
 use crate::api::metrics::registry::Gauge;
 use crate::api::options::Options;
 use crate::api::services::root;
 use crate::transport::Transport;
-use kat_core::replica::{Part, Replica};
+use kat_core::replica::{Replica, WatchedPart};
 
 /// The API of one member; cheap to clone.
 #[derive(Clone)]
 pub struct Api {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     /// The limit on the number of open client connections.
     connections: Arc<ClientLimit>,
 }
@@ -47,7 +47,7 @@ impl Api {
         let services = Arc::new(Services::new(replica, peers, options));
         let connections = ClientLimit::new();
         let limit = Arc::clone(&connections);
-        let api = Api { shared: Arc::new(Shared::new(services)), connections };
+        let api = Api { shared: Arc::new(ServerState::new(services)), connections };
         api.add_gauges(move || limit.gauges());
         api
     }
@@ -69,7 +69,8 @@ impl Api {
                 Ok(workers) => workers,
                 Err(error) => panic!("cannot start the threads of the API: {error}"),
             };
-            workers.spawn_on_each(|| self.shared.services.member.replica.pulse(Part::Clients));
+            workers
+                .spawn_on_each(|| self.shared.services.member.replica.pulse(WatchedPart::Clients));
             let (shared, config) = (&self.shared, listener.config.clone());
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
                 let (shared, config) = (Arc::clone(shared), config.clone());
@@ -91,7 +92,7 @@ impl Api {
         stop: CancellationToken,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let routes = router::probes(Arc::clone(&self.shared.services.member), more);
+            let routes = router::metrics_router(Arc::clone(&self.shared.services.member), more);
             let routes = routes.layer(Extension(listener.audience()));
             serve_pages(listener, routes, stop).await;
         })
@@ -106,7 +107,7 @@ impl Api {
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let member = &self.shared.services.member;
-            let routes = router::for_members(Arc::clone(member), more);
+            let routes = router::peer_router(Arc::clone(member), more);
             serve_peers(listener, routes, member.peers.runtime(), stop).await;
         })
     }
@@ -160,8 +161,12 @@ impl Api {
     pub fn call_times(&self) -> [Vec<(f64, u64)>; 2] {
         let calls = &self.shared.services.member.metrics.calls;
         [
-            calls.times(&[Direct::Range]),
-            calls.times(&[Direct::Put, Direct::Txn, Direct::DeleteRange]),
+            calls.latency_buckets(&[DirectMethod::Range]),
+            calls.latency_buckets(&[
+                DirectMethod::Put,
+                DirectMethod::Txn,
+                DirectMethod::DeleteRange,
+            ]),
         ]
     }
 
@@ -172,7 +177,7 @@ impl Api {
         // channel.
         connection::channel(
             Arc::clone(&self.shared),
-            Source::Agent.into(),
+            ClientKind::Agent.into(),
             CancellationToken::new(),
         )
     }
@@ -181,7 +186,7 @@ impl Api {
 /// Connects the in-memory channel of an embedding program to its member. The channel outlives the
 /// member: it does not keep the store open, and reaches the member that is opened after a repair.
 #[derive(Clone, Default)]
-pub struct HostLink(Arc<Mutex<(Weak<Shared>, CancellationToken)>>);
+pub struct HostLink(Arc<Mutex<(Weak<ServerState>, CancellationToken)>>);
 
 impl HostLink {
     /// Returns a channel like [`Api::agent_channel`].
@@ -197,7 +202,7 @@ impl HostLink {
             let (shared, stop) = &*link.0.lock();
             Some((shared.upgrade()?, stop.clone()))
         };
-        connection::channel_to(find, Source::Agent.into())
+        connection::channel_to(find, ClientKind::Agent.into())
     }
 
     /// Routes the channel's new connections to `api`.

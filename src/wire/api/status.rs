@@ -9,20 +9,20 @@ use hyper::body::Frame;
 use tonic::{Code, Status};
 
 use crate::api::methods::Kind;
-use crate::api::tokens::keys::Unsigned;
+use crate::api::tokens::keys::SignError;
 pub(crate) use kat_core::refusals::*;
 
-impl From<Unsigned> for Refusal {
-    fn from(unsigned: Unsigned) -> Refusal {
+impl From<SignError> for Refusal {
+    fn from(unsigned: SignError) -> Refusal {
         match unsigned {
-            Unsigned::VerifyOnly => VERIFY_ONLY,
-            Unsigned::UnfitKey => UNFIT_KEY,
+            SignError::VerifyOnly => VERIFY_ONLY,
+            SignError::UnfitKey => UNFIT_KEY,
         }
     }
 }
 
 /// The error of grpc-go for an unknown method.
-pub(crate) fn unknown(path: &str, is_service_known: bool) -> Status {
+pub(crate) fn unknown_method(path: &str, is_service_known: bool) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
     else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
@@ -59,19 +59,20 @@ pub(crate) fn from_decoder(status: Status, kind: Kind, bytes_max: usize) -> Stat
                 "grpc: received message after decompression larger than max {bytes_max}"
             ))
         }
-        (Code::Internal, _) if text.starts_with(NOT_PROTOBUF) => undecodable(text, kind),
+        (Code::Internal, _) if text.starts_with(DECODE_ERROR_PREFIX) => undecodable(text, kind),
         (Code::Internal, _) if text.contains("compressed-flag but no grpc-encoding") => {
-            Status::internal(NO_ENCODING)
+            Status::internal(MISSING_ENCODING_ERROR)
         }
         _ => status,
     }
 }
 
 /// The error for a message that is flagged as compressed in a call without `grpc-encoding`.
-pub(crate) const NO_ENCODING: &str = "grpc: compressed flag set with identity or empty encoding";
+pub(crate) const MISSING_ENCODING_ERROR: &str =
+    "grpc: compressed flag set with identity or empty encoding";
 
 /// The prefix of prost's error text for malformed messages.
-const NOT_PROTOBUF: &str = "failed to decode Protobuf message";
+const DECODE_ERROR_PREFIX: &str = "failed to decode Protobuf message";
 
 /// The error for a malformed message; `why` is prost's error.
 pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
@@ -90,7 +91,7 @@ pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
 }
 
 /// Refuses a message whose flag is neither 0 (plain) nor 1 (compressed).
-pub(crate) fn payload_format(flag: u8) -> Result<(), Status> {
+pub(crate) fn check_payload_format(flag: u8) -> Result<(), Status> {
     if flag <= 1 {
         return Ok(());
     }
@@ -172,11 +173,11 @@ mod tests {
 
     #[test]
     fn an_unknown_method_has_the_error_of_grpc_go() {
-        let text = |path, known| unknown(path, known).message().to_owned();
+        let text = |path, known| unknown_method(path, known).message().to_owned();
         assert_eq!(text("/a.B/C", true), "unknown method C for service a.B");
         assert_eq!(text("/a.B/C", false), "unknown service a.B");
         assert_eq!(text("nothing", false), "malformed method name: \"nothing\"");
-        assert_eq!(unknown("/a.B/C", true).code(), Code::Unimplemented);
+        assert_eq!(unknown_method("/a.B/C", true).code(), Code::Unimplemented);
     }
 
     #[test]

@@ -35,7 +35,7 @@ const ELEMENT_BYTES: usize = 16;
 
 /// An item read from a bbolt file. A bucket contains all items up to its `End`.
 #[derive(Debug, PartialEq)]
-enum Found {
+enum BoltItem {
     Bucket(Vec<u8>),
     Row(Vec<u8>, Vec<u8>),
     End,
@@ -90,10 +90,10 @@ fn serve(mut store: Store) {
 
 fn read_and_write(file: &[u8]) {
     let Ok(found) = collect(file) else { return };
-    let row = |found: &Found| match found {
-        Found::Bucket(name) => ELEMENT_BYTES + name.len(),
-        Found::Row(key, value) => ELEMENT_BYTES + key.len() + value.len(),
-        Found::End => 0,
+    let row = |found: &BoltItem| match found {
+        BoltItem::Bucket(name) => ELEMENT_BYTES + name.len(),
+        BoltItem::Row(key, value) => ELEMENT_BYTES + key.len() + value.len(),
+        BoltItem::End => 0,
     };
     let bytes: usize = found.iter().map(row).sum();
     assert!(bytes <= file.len(), "{bytes} bytes of a file of {}", file.len());
@@ -102,13 +102,13 @@ fn read_and_write(file: &[u8]) {
     assert_eq!(again.expect("what was written can be read"), found);
 }
 
-fn collect(file: &[u8]) -> io::Result<Vec<Found>> {
+fn collect(file: &[u8]) -> io::Result<Vec<BoltItem>> {
     let mut found = Vec::new();
     bolt::read(Cursor::new(file), |item| {
         found.push(match item {
-            Item::Bucket(name) => Found::Bucket(name.to_vec()),
-            Item::Row(key, value) => Found::Row(key.to_vec(), value.to_vec()),
-            Item::End => Found::End,
+            Item::Bucket(name) => BoltItem::Bucket(name.to_vec()),
+            Item::Row(key, value) => BoltItem::Row(key.to_vec(), value.to_vec()),
+            Item::End => BoltItem::End,
         });
         Ok(())
     })?;
@@ -116,15 +116,15 @@ fn collect(file: &[u8]) -> io::Result<Vec<Found>> {
 }
 
 /// Writes the items of a bucket, up to its `End`.
-fn put_all(found: &mut std::slice::Iter<'_, Found>, file: &mut Writer<'_>) -> io::Result<()> {
+fn put_all(found: &mut std::slice::Iter<'_, BoltItem>, file: &mut Writer<'_>) -> io::Result<()> {
     while let Some(item) = found.next() {
         match item {
-            Found::Bucket(name) => {
+            BoltItem::Bucket(name) => {
                 // The rows are walked anew for each pass over a file.
                 file.bucket(name, |file| put_all(found, file))?;
             }
-            Found::Row(key, value) => file.put(key, value)?,
-            Found::End => break,
+            BoltItem::Row(key, value) => file.put(key, value)?,
+            BoltItem::End => break,
         }
     }
     Ok(())

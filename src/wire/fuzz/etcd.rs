@@ -42,7 +42,7 @@ fn member(id: u64) -> pb::Member {
 }
 
 /// Bootstraps one of two members, in the compatible phase. Its store is at index 2, term 1.
-fn founded() -> Engines {
+fn bootstrapped_engines() -> Engines {
     let (engines, members) = (empty_engines(), vec![member(1), member(2)]);
     let genesis = Genesis { cluster: CLUSTER, members, index: LogIndex(2), term: Term(1) };
     let identity = Identity { cluster: CLUSTER, member: MemberId(1) };
@@ -52,11 +52,11 @@ fn founded() -> Engines {
 }
 
 fn files() -> EtcdFiles {
-    EtcdFiles::of(&founded()).expect("a compatible member can go back")
+    EtcdFiles::of(&bootstrapped_engines()).expect("a compatible member can go back")
 }
 
 fn open_store() -> Store {
-    let engine = founded().states.open(0).expect("memory has no errors");
+    let engine = bootstrapped_engines().states.open(0).expect("memory has no errors");
     Store::open(engine, &store::Options::default()).expect("it was just written")
 }
 

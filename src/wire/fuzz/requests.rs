@@ -9,7 +9,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::api::fuzz as api;
-use crate::api::fuzz::Wish;
+use crate::api::fuzz::DecodedCall;
 use kat_core::engine::Memory;
 use kat_core::store::{
     Access, Caller, ENGINE, Genesis, KeyRange, Options, RangeRows, Reader, Request, Store,
@@ -27,7 +27,7 @@ const FRAMED: u8 = 0x80;
 const AS_ROOT: u8 = 0x40;
 
 /// The chunk size, in bytes, in which ranges and histories are read.
-const PIECE_BYTES: usize = 16;
+const CHUNK_BYTES: usize = 16;
 
 /// Runs the `requests` fuzz target: executes each call in the input against a new store.
 pub(super) fn run(data: &[u8]) {
@@ -35,7 +35,7 @@ pub(super) fn run(data: &[u8]) {
     let mut rest = data;
     while let [call, cut, length, behind @ ..] = rest {
         let (bytes, left) = behind.split_at(behind.len().min(usize::from(*length)));
-        server.take(*call, usize::from(*cut), bytes);
+        server.execute(*call, usize::from(*cut), bytes);
         rest = left;
     }
     server.close();
@@ -62,7 +62,7 @@ impl Server {
     }
 
     /// Decodes and executes one call, unless the API rejects it.
-    fn take(&mut self, call: u8, cut: usize, bytes: &[u8]) {
+    fn execute(&mut self, call: u8, cut: usize, bytes: &[u8]) {
         let mut body = Vec::new();
         if call & FRAMED != 0 {
             let length = u32::try_from(bytes.len()).expect("a record is short");
@@ -82,8 +82,8 @@ impl Server {
             },
         };
         match wish {
-            Wish::Write(request) => self.apply(&caller, request),
-            read => look(&reader, &caller, read),
+            DecodedCall::Write(request) => self.apply(&caller, request),
+            read => execute_read(&reader, &caller, read),
         }
     }
 
@@ -125,29 +125,29 @@ impl Server {
 }
 
 /// Executes a read request, even if the caller lacks permission.
-fn look(reader: &Reader, caller: &Caller, wish: Wish) {
+fn execute_read(reader: &Reader, caller: &Caller, wish: DecodedCall) {
     match wish {
-        Wish::Range(request) => {
+        DecodedCall::Range(request) => {
             let _may = reader.may_read(caller, &request.key, &request.range_end);
             range(reader, &request);
         }
-        Wish::Stream(request) => stream(reader, &request),
-        Wish::Txn(request) => {
+        DecodedCall::Stream(request) => stream(reader, &request),
+        DecodedCall::Txn(request) => {
             let _may = reader.may_txn(caller, &request);
             if let Ok(answer) = reader.txn(&request) {
                 let wanted = if answer.succeeded { request.success } else { request.failure };
                 assert_eq!(answer.responses.len(), wanted.len(), "an answer for each");
             }
         }
-        Wish::Watch(create) => watch(reader, &create),
-        Wish::Hash(revision) => drop(reader.hash_kv(revision)),
-        Wish::Lease(id) => {
+        DecodedCall::Watch(create) => watch(reader, &create),
+        DecodedCall::Hash(revision) => drop(reader.hash_kv(revision)),
+        DecodedCall::Lease(id) => {
             let _may = reader.may_use(caller, LeaseId(id), Access::Write);
             reader.lease(LeaseId(id));
         }
-        Wish::User(name) => drop((reader.roles_of(&name), reader.password_of(&name))),
-        Wish::Role(name) => drop(reader.permissions_of(&name)),
-        Wish::Nothing | Wish::Write(_) => {}
+        DecodedCall::User(name) => drop((reader.roles_of(&name), reader.password_of(&name))),
+        DecodedCall::Role(name) => drop(reader.permissions_of(&name)),
+        DecodedCall::Nothing | DecodedCall::Write(_) => {}
     }
 }
 
@@ -172,7 +172,7 @@ fn read(mut rows: RangeRows) -> Vec<u8> {
     let head = pb::RangeResponse { header, ..Default::default() };
     let tail = pb::RangeResponse { more, count, ..Default::default() };
     let mut message = head.encode_to_vec();
-    while rows.read(&mut message, PIECE_BYTES).expect("nothing is compacted meanwhile") {}
+    while rows.read(&mut message, CHUNK_BYTES).expect("nothing is compacted meanwhile") {}
     message.extend(tail.encode_to_vec());
     message
 }
@@ -180,7 +180,7 @@ fn read(mut rows: RangeRows) -> Vec<u8> {
 /// Checks that the chunks of a streamed range add up to the whole range, ignoring their order.
 fn stream(reader: &Reader, request: &pb::RangeRequest) {
     let mut whole = reader.range(request);
-    let Ok(mut pieces) = reader.range_stream(request, PIECE_BYTES) else {
+    let Ok(mut pieces) = reader.range_stream(request, CHUNK_BYTES) else {
         assert!(whole.is_err(), "it was found");
         return;
     };
@@ -202,7 +202,7 @@ fn watch(reader: &Reader, create: &pb::WatchCreateRequest) {
     let mut from = Revision(create.start_revision);
     let newest = reader.revision();
     while from.0 <= newest {
-        let Ok(history) = reader.history(&range, from, PIECE_BYTES) else { return };
+        let Ok(history) = reader.history(&range, from, CHUNK_BYTES) else { return };
         for changes in &history.changes {
             assert!((from.0..=newest).contains(&changes.revision.0), "a revision out of place");
             let mut keys = changes.events.iter().map(|event| &event.kv.key);

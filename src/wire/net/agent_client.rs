@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 
-use super::client::{Client, LONG_BYTES_MAX, request};
+use super::client::{Client, LONG_RESPONSE_BYTES_MAX, request};
 use super::respond::JSON;
 use super::tls::ClientTls;
 
@@ -36,7 +36,8 @@ impl AgentClient {
         let method = if body.is_some() { Method::POST } else { Method::GET };
         let head = request(method).header(CONTENT_TYPE, JSON);
         let body = Body::from(body.unwrap_or_default());
-        let answer = self.0.exchange(url, path, (head, body), patience, LONG_BYTES_MAX).await?;
+        let answer =
+            self.0.exchange(url, path, (head, body), patience, LONG_RESPONSE_BYTES_MAX).await?;
         Ok((answer.status, answer.body))
     }
 }

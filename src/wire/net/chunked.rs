@@ -1,4 +1,5 @@
-//! [`Chunked`]: a writer that splits its output into chunks, such as for a connection's queue.
+//! [`ChunkedWriter`]: a writer that splits its output into chunks, such as for a connection's
+//! queue.
 
 use std::io::{self, Write};
 
@@ -6,21 +7,21 @@ use bytes::{Bytes, BytesMut};
 
 /// A writer that calls a function with each full chunk, and on flush with the remainder. Dropping
 /// the writer does not flush.
-pub struct Chunked<F> {
+pub struct ChunkedWriter<F> {
     /// The buffered bytes that have not been sent yet.
     pub(crate) chunk: BytesMut,
     chunk_bytes: usize,
     send: F,
 }
 
-impl<F: FnMut(Bytes) -> io::Result<()>> Chunked<F> {
+impl<F: FnMut(Bytes) -> io::Result<()>> ChunkedWriter<F> {
     /// Creates a writer that passes chunks of up to `chunk_bytes` to `send`.
-    pub fn new(chunk_bytes: usize, send: F) -> Chunked<F> {
-        Chunked { chunk: BytesMut::new(), chunk_bytes, send }
+    pub fn new(chunk_bytes: usize, send: F) -> ChunkedWriter<F> {
+        ChunkedWriter { chunk: BytesMut::new(), chunk_bytes, send }
     }
 }
 
-impl<F: FnMut(Bytes) -> io::Result<()>> Write for Chunked<F> {
+impl<F: FnMut(Bytes) -> io::Result<()>> Write for ChunkedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.chunk.len() >= self.chunk_bytes {
             self.flush()?;
@@ -36,3 +37,7 @@ impl<F: FnMut(Bytes) -> io::Result<()>> Write for Chunked<F> {
         if self.chunk.is_empty() { Ok(()) } else { (self.send)(self.chunk.split().freeze()) }
     }
 }
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::ChunkedWriter as Chunked;

@@ -26,17 +26,17 @@ use super::version::is_kat;
 use kat_proto::report::causes;
 
 /// How long an idle connection is kept. etcd closes idle connections after five seconds.
-pub(super) const IDLE_MAX: Duration = Duration::from_secs(3);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of idle connections to one member.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
 /// The response size limit for most routes, which return a version or an error text. It is small
 /// because the server may be at any URL that an unknown sender has named.
-pub(crate) const SHORT_BYTES_MAX: usize = 16 << 10;
+pub(crate) const SHORT_RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// The size limit for large responses from members, such as the member list or a lease's keys.
-pub(crate) const LONG_BYTES_MAX: usize = 100 << 20;
+pub(crate) const LONG_RESPONSE_BYTES_MAX: usize = 100 << 20;
 
 /// A pooling HTTP client for the peer URLs of other members.
 pub(crate) struct Client {
@@ -55,7 +55,7 @@ impl Pool {
         let connections = legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
             .build(connector);
         Arc::new(Pool { connections, is_replaced: watch::Sender::new(false) })
@@ -69,13 +69,13 @@ impl Pool {
 }
 
 /// An HTTP response whose body was read completely.
-pub(crate) struct Answer {
+pub(crate) struct BufferedResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: bytes::Bytes,
 }
 
-impl Answer {
+impl BufferedResponse {
     /// The body as a line of text, for errors.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim_end().to_owned()
@@ -95,7 +95,7 @@ impl Client {
     }
 
     /// Sends all further requests on new connections. Returns when every receiver of
-    /// [`Client::is_replaced`] is dropped.
+    /// [`Client::reconnect_signal`] is dropped.
     pub(crate) async fn reconnect(&self) {
         let old = self.pool.swap(Pool::new(self.connector.clone())).is_replaced.clone();
         old.send_replace(true);
@@ -104,7 +104,7 @@ impl Client {
 
     /// Returns a receiver that becomes true when the current connections must be replaced. The
     /// reader of a long-lived stream holds the receiver until it has moved to a new connection.
-    pub(crate) fn is_replaced(&self) -> watch::Receiver<bool> {
+    pub(crate) fn reconnect_signal(&self) -> watch::Receiver<bool> {
         self.pool.load().is_replaced.subscribe()
     }
 
@@ -117,11 +117,11 @@ impl Client {
         body: Body,
         patience: Duration,
     ) -> io::Result<Response<Body>> {
-        let page = page(peer_url, path).map_err(|why| of(&why))?;
+        let page = page(peer_url, path).map_err(|why| flatten_error(&why))?;
         // The host part of a Unix socket URL is not a real host name.
         let is_socket = page.scheme_str().is_some_and(|scheme| scheme.starts_with("unix"));
         let request = if is_socket { request.header("host", "localhost") } else { request };
-        let mut request = request.uri(page).body(body).map_err(|why| of(&why))?;
+        let mut request = request.uri(page).body(body).map_err(|why| flatten_error(&why))?;
         let connection = capture_connection(&mut request);
         let response = self.pool.load().request(request);
         let response = tokio::time::timeout(patience, response).await;
@@ -130,7 +130,7 @@ impl Client {
             Some(_) => timed_out("no response from", peer_url, patience),
             None => timed_out("no connection to", peer_url, patience),
         })?;
-        let response = response.map_err(|why| of(&why))?;
+        let response = response.map_err(|why| flatten_error(&why))?;
         // Members report expired leases with 404, thousands at a time.
         let is_expected = response.status().is_success()
             || response.status() == StatusCode::NOT_FOUND && is_kat(response.headers());
@@ -140,16 +140,17 @@ impl Client {
         Ok(response.map(Body::new))
     }
 
-    /// Sends a request and reads a response of at most `SHORT_BYTES_MAX`, all within `patience`.
-    pub(crate) async fn ask(
+    /// Sends a request and reads a response of at most `SHORT_RESPONSE_BYTES_MAX`, all within
+    /// `patience`.
+    pub(crate) async fn exchange_short(
         &self,
         peer_url: &str,
         path: &str,
         request: Builder,
         body: Body,
         patience: Duration,
-    ) -> io::Result<Answer> {
-        self.exchange(peer_url, path, (request, body), patience, SHORT_BYTES_MAX).await
+    ) -> io::Result<BufferedResponse> {
+        self.exchange(peer_url, path, (request, body), patience, SHORT_RESPONSE_BYTES_MAX).await
     }
 
     /// Sends a request and reads a response of at most `bytes_max`, all within `patience`.
@@ -160,7 +161,7 @@ impl Client {
         (request, body): (Builder, Body),
         patience: Duration,
         bytes_max: usize,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<BufferedResponse> {
         let began = tokio::time::Instant::now();
         let (head, body) = self.send(peer_url, path, request, body, patience).await?.into_parts();
         // Not a deadline: a snapshot's timeout is `Duration::MAX`, which overflows an instant.
@@ -168,8 +169,8 @@ impl Client {
         let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;
         let body =
             body.map_err(|_elapsed| timed_out("no complete response from", peer_url, patience))?;
-        let body = body.map_err(|why| of(&why))?;
-        Ok(Answer { status: head.status, headers: head.headers, body })
+        let body = body.map_err(|why| flatten_error(&why))?;
+        Ok(BufferedResponse { status: head.status, headers: head.headers, body })
     }
 }
 
@@ -179,7 +180,7 @@ fn timed_out(what: &str, peer_url: &str, patience: Duration) -> io::Error {
 
 /// Flattens an error and its sources into one `io::Error`, because the outermost only says that the
 /// client failed. The kind is that of the underlying I/O error, if any.
-fn of(error: &(dyn Error + 'static)) -> io::Error {
+fn flatten_error(error: &(dyn Error + 'static)) -> io::Error {
     let (mut text, mut kind) = (error.to_string(), io::ErrorKind::Other);
     for why in causes(error).skip(1) {
         text = format!("{text}: {why}");

@@ -67,7 +67,7 @@ impl Connection {
             let known = self.token.lock().clone();
             if known.is_some() {
                 match self.send(method, request(message.clone(), known)).await {
-                    Err(why) if is_stale(&why) => *self.token.lock() = None,
+                    Err(why) if is_stale_token(&why) => *self.token.lock() = None,
                     outcome => return outcome,
                 }
             }
@@ -179,7 +179,7 @@ fn is(why: &Status, refusal: refusals::Refusal) -> bool {
 }
 
 /// Whether an error means that the auth token has expired, or predates a change of users or roles.
-fn is_stale(why: &Status) -> bool {
+fn is_stale_token(why: &Status) -> bool {
     why.code() == Code::Unauthenticated || is(why, refusals::AUTH_OLD_REVISION)
 }
 
@@ -190,7 +190,7 @@ pub fn lacks_quorum(why: &Status) -> bool {
 
 /// Whether an error means that authentication failed: a wrong user or password, or a stale token.
 pub fn is_unidentified(why: &Status) -> bool {
-    is_stale(why) || is(why, refusals::AUTH_FAILED)
+    is_stale_token(why) || is(why, refusals::AUTH_FAILED)
 }
 
 /// Whether an error means that the caller failed authentication or lacks permission.

@@ -1,4 +1,5 @@
-//! [`Outside`]: sends HTTP requests to a server outside the cluster, such as an object store.
+//! [`ExternalClient`]: sends HTTP requests to a server outside the cluster, such as an object
+//! store.
 //!
 //! Unlike the client for members, it uses proxies, and limits the time without progress instead
 //! of the time of a request. Progress is a read or a write on the socket.
@@ -22,7 +23,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{IDLE_MAX, LONG_BYTES_MAX};
+use super::client::{IDLE_TIMEOUT, LONG_RESPONSE_BYTES_MAX};
 use super::connector::watch;
 use super::dial::dial;
 use super::filter::{Filter, Filtered};
@@ -36,18 +37,18 @@ use kat_proto::report::causes;
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// How long a connection may make no progress while parallel connections saturate the link.
-const STARVED_MAX: Duration = Duration::from_secs(60);
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `User-Agent`. Firewalls refuse requests without one.
 const AGENT: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP client for servers outside the cluster, with support for proxies.
-pub struct Outside {
+pub struct ExternalClient {
     tls: Result<ClientTls, BadTls>,
     proxies: Proxies,
     /// The time of the last read or write on any connection.
     moved: Arc<Mutex<Instant>>,
-    /// The pool of idle connections. A connection is dropped after [`IDLE_MAX`].
+    /// The pool of idle connections. A connection is dropped after [`IDLE_TIMEOUT`].
     idle: Mutex<Vec<(Origin, Progress, Connection)>>,
 }
 
@@ -76,11 +77,11 @@ struct Connection {
 #[derive(Clone)]
 struct Progress([Arc<Mutex<Instant>>; 2]);
 
-impl Outside {
+impl ExternalClient {
     /// A client that trusts the CAs of a file, or else those of the system.
-    pub fn new(ca_file: Option<&Path>, proxies: Proxies) -> Outside {
+    pub fn new(ca_file: Option<&Path>, proxies: Proxies) -> ExternalClient {
         let (tls, moved) = (ClientTls::for_bundle(ca_file), Arc::new(Instant::now().into()));
-        Outside { tls, proxies, moved, idle: Mutex::default() }
+        ExternalClient { tls, proxies, moved, idle: Mutex::default() }
     }
 
     /// Sends a request that has the header `host`, and reads a response of at most 100 MiB. The
@@ -101,7 +102,10 @@ impl Outside {
             None => {
                 let progress = Progress([Arc::new(Instant::now().into()), self.moved.clone()]);
                 let connecting = Box::pin(self.connect(&server, proxy.as_ref(), &progress));
-                (progress.clone(), progress.limit(&server, connect_timeout, connecting).await?)
+                (
+                    progress.clone(),
+                    progress.with_stall_timeout(&server, connect_timeout, connecting).await?,
+                )
             }
         };
         match proxy.filter(|_| !server.is_secure) {
@@ -113,10 +117,10 @@ impl Outside {
         }
         let exchange = async {
             let (head, body) = connection.send(request.map(Body::from)).await?.into_parts();
-            let body = axum::body::to_bytes(Body::new(body), LONG_BYTES_MAX).await;
+            let body = axum::body::to_bytes(Body::new(body), LONG_RESPONSE_BYTES_MAX).await;
             Ok(Response::from_parts(head, body.map_err(|why| failure(&why))?))
         };
-        let response = progress.limit(&server, timeout, exchange).await?;
+        let response = progress.with_stall_timeout(&server, timeout, exchange).await?;
         // An error response may come from an address that the host name no longer resolves to.
         if response.status().is_success() {
             self.idle.lock().push((server, progress, connection));
@@ -127,7 +131,7 @@ impl Outside {
     fn reuse(&self, server: &Origin) -> Option<(Progress, Connection)> {
         let mut idle = self.idle.lock();
         idle.retain(|(_, Progress([own, _]), connection)| {
-            own.lock().elapsed() < IDLE_MAX && !connection.sender.is_closed()
+            own.lock().elapsed() < IDLE_TIMEOUT && !connection.sender.is_closed()
         });
         let at = idle.iter().rposition(|(origin, ..)| origin == server)?;
         let (_, progress, connection) = idle.remove(at);
@@ -233,7 +237,7 @@ impl Progress {
     }
 
     /// Runs `work`, and fails it if the connection makes no progress for too long.
-    async fn limit<T>(
+    async fn with_stall_timeout<T>(
         &self,
         server: &Origin,
         timeout: Duration,
@@ -242,7 +246,7 @@ impl Progress {
         *self.0[0].lock() = Instant::now();
         let deadline = || {
             let [own, any] = self.0.each_ref().map(|moved| *moved.lock());
-            (any + timeout).min(own + STARVED_MAX).max(own + timeout)
+            (any + timeout).min(own + STARVATION_TIMEOUT).max(own + timeout)
         };
         let mut work = std::pin::pin!(work);
         while Instant::now() < deadline() {
@@ -274,3 +278,7 @@ impl Filter for Progress {
 
 #[cfg(test)]
 mod tests;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::ExternalClient as Outside;

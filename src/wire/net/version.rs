@@ -9,11 +9,11 @@ pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The header with the sender's version of kat. Stock etcd does not send it, and cannot apply kat's
 /// log entries.
-pub(crate) const KAT: HeaderName = HeaderName::from_static("x-kat-version");
+pub(crate) const KAT_VERSION_HEADER: HeaderName = HeaderName::from_static("x-kat-version");
 
 /// Whether the sender of these headers runs kat.
 pub(crate) fn is_kat(headers: &HeaderMap) -> bool {
-    headers.contains_key(KAT)
+    headers.contains_key(KAT_VERSION_HEADER)
 }
 
 /// The version of a cluster or of a server, without its patch number.

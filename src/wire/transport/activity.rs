@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::codec::Channel;
 use super::identity::OTHER_CLUSTER;
 use super::metrics::Metrics;
-use super::outgoing::SILENCE_MAX;
+use super::outgoing::PEER_IDLE_TIMEOUT;
 use kat_proto::ids::MemberId;
 
 /// The minimum interval between warnings about an unreachable member.
@@ -55,12 +55,12 @@ impl Activity {
     /// has retried its connection.
     pub(super) fn since_either(&self) -> Option<Instant> {
         let since = self.since()?;
-        let called = self.called.lock().filter(|called| since < *called + SILENCE_MAX);
+        let called = self.called.lock().filter(|called| since < *called + PEER_IDLE_TIMEOUT);
         Some(called.map_or(since, |called| called.min(since)))
     }
 
     /// Records that the peer has opened its message stream to this member.
-    pub(super) fn on_called(&self) {
+    pub(super) fn on_inbound_stream(&self) {
         *self.called.lock() = Some(Instant::now());
     }
 
@@ -95,7 +95,7 @@ impl Activity {
 
     /// Logs that another cluster answers at the peer's URL. The entry point script of Bitnami's
     /// image matches the field `error` exactly.
-    pub(super) fn other_cluster(&self) {
+    pub(super) fn log_cluster_mismatch(&self) {
         let mut state = self.state.lock();
         if state.mismatch_logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
             state.mismatch_logged = Some(Instant::now());
@@ -145,11 +145,13 @@ mod tests {
     #[test]
     fn a_connection_counts_from_the_call_of_the_other_member_shortly_before() {
         let activity = Activity::new(Arc::new(Metrics::new()), MemberId(1), MemberId(2));
-        activity.on_called();
+        activity.on_inbound_stream();
         assert_eq!(activity.since_either(), None);
         activity.connected();
         let since = activity.since().unwrap();
-        for (called, expected) in [(since - SILENCE_MAX / 2, true), (since - SILENCE_MAX, false)] {
+        for (called, expected) in
+            [(since - PEER_IDLE_TIMEOUT / 2, true), (since - PEER_IDLE_TIMEOUT, false)]
+        {
             *activity.called.lock() = Some(called);
             assert_eq!(activity.since_either(), Some(if expected { called } else { since }));
         }

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::lease_routes::PROTOBUF;
-use super::refused::Refused;
+use super::refused::PeerError;
 use super::transport::Transport;
 use crate::net::blocking::run_blocking;
 use crate::net::respond::respond;
@@ -33,17 +33,17 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId};
 
 /// The route on which a member reports its [`Summary`].
-pub(super) const SUMMARY: &str = "/kat/migration/summary";
+pub(super) const SUMMARY_PATH: &str = "/kat/migration/summary";
 
 /// The number of rounds that must all find a difference, and the pause between rounds.
 const ROUNDS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The timeout for a member to catch up and report its summary.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay that lets a follower apply the entries that this member has applied.
-const LAG: Duration = Duration::from_millis(250);
+const APPLY_DELAY: Duration = Duration::from_millis(250);
 /// The most leases that one comparison queries on a stock etcd member; each costs a request.
-const SAMPLE_MAX: usize = 64;
+const SAMPLED_LEASES_MAX: usize = 64;
 
 /// A member's state apart from its keys: the member list, the leases, and users and roles.
 #[derive(Clone, PartialEq, Message)]
@@ -61,7 +61,7 @@ struct Summary {
 
 /// The parts of its state that another member has reported.
 #[derive(Default)]
-struct Seen {
+struct PeerSummary {
     members: Vec<Member>,
     /// The granted TTL of each compared lease; `None` if the other member lacks the lease.
     leases: BTreeMap<i64, Option<i64>>,
@@ -133,7 +133,7 @@ impl Summary {
 
 /// Returns the parts in which the other member's state (`seen`) differs from this member's,
 /// ignoring parts that changed locally between `before` and `after`.
-fn differences(before: &Summary, seen: &Seen, after: &Summary) -> BTreeSet<Difference> {
+fn differences(before: &Summary, seen: &PeerSummary, after: &Summary) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
     if before.members == after.members {
         for id in before.members.iter().chain(&seen.members).map(|member| member.id) {
@@ -173,7 +173,7 @@ impl Transport {
     /// The other member does not answer, or is not known to have caught up.
     #[doc(hidden)]
     pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
-        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let (replica, id) = (&local.replica, MemberId(other.id));
         let mut lasting = BTreeSet::new();
         for round in 0..ROUNDS {
@@ -211,13 +211,13 @@ impl Transport {
         other: &Member,
         applied: LogIndex,
         own: &Summary,
-    ) -> Result<Seen, Status> {
-        let answer = self.post_own(MemberId(other.id), SUMMARY, ANSWER_WITHIN).await?;
+    ) -> Result<PeerSummary, Status> {
+        let answer = self.post_as_member(MemberId(other.id), SUMMARY_PATH, SUMMARY_TIMEOUT).await?;
         if answer.status == StatusCode::NOT_FOUND {
-            sleep(LAG).await;
+            sleep(APPLY_DELAY).await;
             let list = self.members(&other.peer_ur_ls).await?;
-            let seen = Seen { members: list.members, ..Seen::default() };
-            return (list.applied >= applied).then_some(seen).ok_or_else(lags);
+            let seen = PeerSummary { members: list.members, ..PeerSummary::default() };
+            return (list.applied >= applied).then_some(seen).ok_or_else(not_caught_up);
         }
         if answer.status != StatusCode::OK {
             return Err(Status::unavailable(answer.text()));
@@ -225,7 +225,7 @@ impl Transport {
         let theirs =
             Summary::decode(answer.body).map_err(|why| Status::internal(why.to_string()))?;
         let ids = own.leases.keys().chain(theirs.leases.keys());
-        Ok(Seen {
+        Ok(PeerSummary {
             leases: ids.map(|id| (*id, theirs.leases.get(id).copied())).collect(),
             members: theirs.members,
             auth_revision: Some(theirs.auth_revision),
@@ -241,20 +241,21 @@ impl Transport {
         other: &Member,
         applied: LogIndex,
         leases: Vec<i64>,
-    ) -> Result<Seen, Status> {
+    ) -> Result<PeerSummary, Status> {
         let id = MemberId(other.id);
-        sleep(LAG).await;
+        sleep(APPLY_DELAY).await;
         let metrics = self.get(&other.client_ur_ls, "/metrics").await;
         let auth_revision = metrics.ok().and_then(|it| auth_revision(&it.text(), id, applied));
         let matched = replica.matched().await.unwrap_or_default();
         let has_entries = matched.iter().any(|(member, last)| *member == id && *last >= applied);
         if auth_revision.is_none() && !has_entries && replica.status().leader != Some(id) {
-            return Err(lags());
+            return Err(not_caught_up());
         }
         // etcd answers this route only when it has applied all that it knows to be committed.
         self.lease_time_to_live(id, LeaseId(0), false).await?;
         let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
-        let mut seen = Seen { members: list.members, auth_revision, ..Seen::default() };
+        let mut seen =
+            PeerSummary { members: list.members, auth_revision, ..PeerSummary::default() };
         for lease in leases {
             // A follower of a newer etcd release refuses to report a lease that it has.
             if let Ok(found) = self.lease_time_to_live(id, LeaseId(lease), false).await {
@@ -265,7 +266,7 @@ impl Transport {
     }
 }
 
-fn lags() -> Status {
+fn not_caught_up() -> Status {
     Status::unavailable("it is not known to have caught up")
 }
 
@@ -282,7 +283,7 @@ fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Ve
         .keys()
         .cycle()
         .skip(first.unwrap_or(0))
-        .take(count.min(SAMPLE_MAX))
+        .take(count.min(SAMPLED_LEASES_MAX))
         .copied()
         .collect()
 }
@@ -300,12 +301,15 @@ fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> 
     number("etcd_debugging_auth_revision")
 }
 
-/// Serves [`SUMMARY`].
-pub(super) async fn serve_summary(State(transport): State<Transport>) -> Result<Response, Refused> {
+/// Serves [`SUMMARY_PATH`].
+pub(super) async fn serve_summary(
+    State(transport): State<Transport>,
+) -> Result<Response, PeerError> {
     let local = transport.attached()?;
     let summary = Summary::read(&local.replica).await;
-    let summary = summary
-        .map_err(|why| Refused(StatusCode::SERVICE_UNAVAILABLE, why.message().to_owned().into()))?;
+    let summary = summary.map_err(|why| {
+        PeerError(StatusCode::SERVICE_UNAVAILABLE, why.message().to_owned().into())
+    })?;
     Ok(respond(StatusCode::OK, PROTOBUF, summary.encode_to_vec()))
 }
 
@@ -319,8 +323,8 @@ mod tests {
         Summary { members, leases: [(5, 60)].into(), auth_revision: 3, auth_checksum: 9 }
     }
 
-    fn seen(theirs: &Summary) -> Seen {
-        Seen {
+    fn seen(theirs: &Summary) -> PeerSummary {
+        PeerSummary {
             members: theirs.members.clone(),
             leases: [5, 6].map(|id| (id, theirs.leases.get(&id).copied())).into(),
             auth_revision: Some(theirs.auth_revision),

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::identity::{CLUSTER, hex};
+use super::identity::{CLUSTER_ID_HEADER, hex};
 use super::lease_routes::{
     InternalRequest, InternalResponse, LEASE_NOT_FOUND, PROTOBUF, RenewalRequest,
 };
@@ -25,7 +25,7 @@ use super::members;
 use super::stock::Program;
 use super::survey::responder;
 use super::transport::Transport;
-use crate::net::client::{Answer, LONG_BYTES_MAX, request};
+use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request};
 use crate::net::connector::{host_and_port, page};
 use crate::net::resolver;
 use crate::net::respond::JSON;
@@ -33,18 +33,18 @@ use kat_core::refusals;
 use kat_core::store::MIGRATED_FORMAT;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
-use kat_upkeep::Responder;
+use kat_upkeep::PeerIdentity;
 
 /// The timeout of a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the concurrent lease renewals forwarded to the leader; further calls wait. Each call uses
 /// a connection, and the storage engines panic if no file descriptor is left.
-static RENEWALS: Semaphore = Semaphore::const_new(64);
+static RENEWAL_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// Limits the other concurrent client calls forwarded to the leader. They can be slow, so they have
 /// their own limit, and no lease renewal waits for them.
-static CLIENT_CALLS: Semaphore = Semaphore::const_new(32);
+static CLIENT_CALL_PERMITS: Semaphore = Semaphore::const_new(32);
 
 /// The timeout of a HashKV call, in which a member reads its whole store.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -127,7 +127,7 @@ impl Transport {
         user: Option<&str>,
     ) -> Result<i64, Status> {
         let body = RenewalRequest { id: id.0, user: user.map(str::to_owned) }.encode_to_vec();
-        let answer = self.post(leader, "/leases", body, &RENEWALS).await?;
+        let answer = self.post(leader, "/leases", body, &RENEWAL_PERMITS).await?;
         if answer.status == StatusCode::FORBIDDEN && user.is_some() {
             return Err(refusals::PERMISSION_DENIED.into());
         }
@@ -147,7 +147,7 @@ impl Transport {
     ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Status> {
         let time_to_live = Some(pb::LeaseTimeToLiveRequest { id: id.0, keys });
         let body = InternalRequest { time_to_live }.encode_to_vec();
-        let answer = self.post(leader, "/leases/internal", body, &CLIENT_CALLS).await?;
+        let answer = self.post(leader, "/leases/internal", body, &CLIENT_CALL_PERMITS).await?;
         decode_lease(&answer, |it: InternalResponse| it.time_to_live.filter(|it| it.id == id.0))
     }
 
@@ -167,8 +167,9 @@ impl Transport {
             Some(token) => request(Method::POST).header(AUTHORIZATION, token),
             None => request(Method::POST),
         };
-        let _turn = CLIENT_CALLS.acquire().await.expect("the semaphore is never closed");
-        let answer = self.ask(&self.urls(leader)?, &path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        let _turn = CLIENT_CALL_PERMITS.acquire().await.expect("the semaphore is never closed");
+        let answer =
+            self.try_urls(&self.urls(leader)?, &path, head, Bytes::new(), CALL_TIMEOUT).await?;
         let said = answer.text();
         match answer.status {
             StatusCode::OK => members::decode(&answer.body).map_err(|why| malformed(&why)),
@@ -208,7 +209,7 @@ impl Transport {
         join_all(urls.iter().map(|url| resolve_ahead(url))).await;
         let answer = self.get(urls, "/members").await?;
         let program = Program::from(self.version(urls).await?);
-        let Responder { cluster, members, applied, .. } =
+        let PeerIdentity { cluster, members, applied, .. } =
             responder(&answer).map_err(|why| malformed(&why))?;
         Ok((MemberList { cluster, members, applied }, program))
     }
@@ -229,7 +230,7 @@ impl Transport {
     /// The member does not answer, or refuses.
     pub async fn page(&self, of: MemberId, path: &str) -> Result<Option<Bytes>, Status> {
         let head = || request(Method::GET);
-        let answer = self.ask(&self.urls(of)?, path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        let answer = self.try_urls(&self.urls(of)?, path, head, Bytes::new(), CALL_TIMEOUT).await?;
         match answer.status {
             StatusCode::OK => Ok(Some(answer.body)),
             StatusCode::NOT_FOUND => Ok(None),
@@ -250,9 +251,13 @@ impl Transport {
         revision: i64,
     ) -> Result<pb::HashKvResponse, Status> {
         let body = serde_json::to_vec(&HashRequest { revision }).map_err(|why| malformed(&why))?;
-        let head =
-            move || request(Method::GET).header(CONTENT_TYPE, JSON).header(CLUSTER, hex(cluster.0));
-        let answer = self.ask(urls, "/members/hashkv", head, body.into(), HASH_TIMEOUT).await?;
+        let head = move || {
+            request(Method::GET)
+                .header(CONTENT_TYPE, JSON)
+                .header(CLUSTER_ID_HEADER, hex(cluster.0))
+        };
+        let answer =
+            self.try_urls(urls, "/members/hashkv", head, body.into(), HASH_TIMEOUT).await?;
         let said = answer.text();
         let is = |refusal: refusals::Refusal| {
             said.contains(refusal.text().trim_start_matches("etcdserver: "))
@@ -288,35 +293,39 @@ impl Transport {
         path: &str,
         body: Vec<u8>,
         turns: &'static Semaphore,
-    ) -> Result<Answer, Status> {
+    ) -> Result<BufferedResponse, Status> {
         let head = || request(Method::POST).header(CONTENT_TYPE, PROTOBUF);
         let (transport, path) = (self.clone(), path.to_owned());
         let calling = AbortOnDropHandle::new(tokio::spawn(async move {
             let _turn = turns.acquire().await.expect("the semaphore is never closed");
-            transport.ask(&transport.urls(to)?, &path, head, body.into(), CALL_TIMEOUT).await
+            transport.try_urls(&transport.urls(to)?, &path, head, body.into(), CALL_TIMEOUT).await
         }));
         calling.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
     }
 
-    pub(super) async fn get(&self, urls: &[String], path: &str) -> Result<Answer, Status> {
+    pub(super) async fn get(
+        &self,
+        urls: &[String],
+        path: &str,
+    ) -> Result<BufferedResponse, Status> {
         let head = || request(Method::GET);
-        let answer = self.ask(urls, path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        let answer = self.try_urls(urls, path, head, Bytes::new(), CALL_TIMEOUT).await?;
         if answer.status == StatusCode::OK { Ok(answer) } else { Err(unavailable(&answer)) }
     }
 
     /// Tries a request on each URL in turn, and returns the first response.
-    async fn ask(
+    async fn try_urls(
         &self,
         urls: &[String],
         path: &str,
         head: impl Fn() -> Builder,
         body: Bytes,
         patience: Duration,
-    ) -> Result<Answer, Status> {
+    ) -> Result<BufferedResponse, Status> {
         let mut failures = Vec::new();
         for url in urls {
             let request = (head(), body.clone().into());
-            match self.exchange(url, path, request, patience, LONG_BYTES_MAX).await {
+            match self.exchange(url, path, request, patience, LONG_RESPONSE_BYTES_MAX).await {
                 Ok(answer) => return Ok(answer),
                 Err(why) => failures.push(format!("{url}{path}: {why}")),
             }
@@ -336,7 +345,7 @@ async fn resolve_ahead(url: &str) {
 /// Decodes the leader's response about a lease; `None` if the lease does not exist. A client
 /// abandons such a lease, so a 404 from another server at that URL, such as a proxy, is an error.
 fn decode_lease<M: Message + Default, T>(
-    answer: &Answer,
+    answer: &BufferedResponse,
     select: impl FnOnce(M) -> Option<T>,
 ) -> Result<Option<T>, Status> {
     match answer.status {
@@ -353,7 +362,7 @@ fn malformed(why: &dyn std::fmt::Display) -> Status {
     Status::internal(format!("invalid response from a member: {why}"))
 }
 
-fn unavailable(answer: &Answer) -> Status {
-    let Answer { status, .. } = answer;
+fn unavailable(answer: &BufferedResponse) -> Status {
+    let BufferedResponse { status, .. } = answer;
     Status::unavailable(format!("a member refuses: {}: {}", status.as_u16(), answer.text()))
 }

@@ -15,7 +15,7 @@ use std::io;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::input::Input;
+use super::input::BodyReader;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Entry, Message, MessageType};
 
@@ -23,7 +23,7 @@ use kat_proto::kat::peer::{Entry, Message, MessageType};
 const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 
 /// The minimum memory overhead of a decoded entry, in bytes, besides its data.
-pub(super) const ENTRY_BYTES: u64 = 128;
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
@@ -50,15 +50,15 @@ impl Channel {
 
 /// The term and index at which the previous message on the append stream ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Place {
+struct LogPosition {
     term: u64,
     index: u64,
 }
 
-impl Place {
-    fn behind(message: &Message) -> Place {
+impl LogPosition {
+    fn after(message: &Message) -> LogPosition {
         let index = message.entries.last().map_or(message.index, |entry| entry.index);
-        Place { term: message.term, index }
+        LogPosition { term: message.term, index }
     }
 
     /// Whether `message` is an append that continues from this position. A proposal never does: it
@@ -66,7 +66,7 @@ impl Place {
     fn precedes(self, message: &Message) -> bool {
         message.r#type() == MessageType::MsgAppend
             && message.log_term == message.term
-            && self == Place { term: message.log_term, index: message.index }
+            && self == LogPosition { term: message.log_term, index: message.index }
     }
 }
 
@@ -78,13 +78,13 @@ fn is_heartbeat(message: &Message) -> bool {
 /// Encodes the raft messages of one stream connection.
 pub(super) struct Encoder {
     channel: Channel,
-    last: Place,
+    last: LogPosition,
 }
 
 impl Encoder {
     /// Creates an encoder for a new connection.
     pub(super) fn new(channel: Channel) -> Encoder {
-        Encoder { channel, last: Place::default() }
+        Encoder { channel, last: LogPosition::default() }
     }
 
     /// Writes a keep-alive, which the receiver does not pass to raft.
@@ -92,7 +92,7 @@ impl Encoder {
         match self.channel {
             Channel::Messages => {
                 let heartbeat = MessageType::MsgHeartbeat as i32;
-                put(&Message { r#type: heartbeat, ..Message::default() }, out);
+                write_prefixed(&Message { r#type: heartbeat, ..Message::default() }, out);
             }
             Channel::Appends => out.put_u8(HEARTBEAT),
         }
@@ -101,23 +101,23 @@ impl Encoder {
     /// Writes a message.
     pub(super) fn write(&mut self, message: &Message, out: &mut BytesMut) {
         if self.channel == Channel::Messages {
-            return put(message, out);
+            return write_prefixed(message, out);
         }
         if self.last.precedes(message) {
             out.put_u8(ENTRIES);
             out.put_u64(message.entries.len() as u64);
-            message.entries.iter().for_each(|entry| put(entry, out));
+            message.entries.iter().for_each(|entry| write_prefixed(entry, out));
             out.put_u64(message.commit);
         } else {
             out.put_u8(MESSAGE);
-            put(message, out);
+            write_prefixed(message, out);
         }
-        self.last = Place::behind(message);
+        self.last = LogPosition::after(message);
     }
 }
 
 /// Writes a protobuf message, prefixed with its length in eight bytes.
-pub(super) fn put(message: &impl prost::Message, out: &mut BytesMut) {
+pub(super) fn write_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(size_of::<u64>() + length);
     out.put_u64(length as u64);
@@ -127,16 +127,21 @@ pub(super) fn put(message: &impl prost::Message, out: &mut BytesMut) {
 /// Decodes the raft messages of one stream connection.
 pub(super) struct Decoder {
     channel: Channel,
-    input: Input,
+    input: BodyReader,
     from: MemberId,
     to: MemberId,
-    last: Place,
+    last: LogPosition,
 }
 
 impl Decoder {
     /// Creates a decoder for a new connection that carries messages from `from` to `to`.
-    pub(super) fn new(channel: Channel, input: Input, from: MemberId, to: MemberId) -> Decoder {
-        Decoder { channel, input, from, to, last: Place::default() }
+    pub(super) fn new(
+        channel: Channel,
+        input: BodyReader,
+        from: MemberId,
+        to: MemberId,
+    ) -> Decoder {
+        Decoder { channel, input, from, to, last: LogPosition::default() }
     }
 
     /// Reads the next raft message, skipping keep-alives. Returns it with its size in bytes.
@@ -147,15 +152,15 @@ impl Decoder {
         loop {
             let kind = match self.channel {
                 Channel::Messages => MESSAGE,
-                Channel::Appends => self.input.take(1).await?[0],
+                Channel::Appends => self.input.read_exact(1).await?[0],
             };
             let (message, bytes) = match kind {
                 HEARTBEAT => continue,
                 ENTRIES => self.entries().await?,
-                MESSAGE => take_message(&mut self.input, MESSAGE_BYTES_MAX).await?,
+                MESSAGE => read_prefixed(&mut self.input, MESSAGE_BYTES_MAX).await?,
                 _ => return Err(malformed(format!("unknown message type: {kind}"))),
             };
-            self.last = Place::behind(&message);
+            self.last = LogPosition::after(&message);
             if !is_heartbeat(&message) {
                 return Ok((message, bytes));
             }
@@ -164,16 +169,16 @@ impl Decoder {
 
     /// Reads an append in the short form 1, which continues the previous append.
     async fn entries(&mut self) -> io::Result<(Message, usize)> {
-        let count = self.input.take_number().await?;
+        let count = self.input.read_u64().await?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for _ in 0..count {
             let left = MESSAGE_BYTES_MAX.checked_sub(bytes);
             let left = left.ok_or_else(|| malformed(format!("an append of {count} entries")))?;
-            let (entry, length) = take_message::<Entry>(&mut self.input, left).await?;
-            bytes += ENTRY_BYTES + length as u64;
+            let (entry, length) = read_prefixed::<Entry>(&mut self.input, left).await?;
+            bytes += ENTRY_OVERHEAD_BYTES + length as u64;
             entries.push(entry);
         }
-        let Place { term, index } = self.last;
+        let LogPosition { term, index } = self.last;
         let message = Message {
             r#type: MessageType::MsgAppend as i32,
             from: self.from.0,
@@ -182,7 +187,7 @@ impl Decoder {
             log_term: term,
             index,
             entries,
-            commit: self.input.take_number().await?,
+            commit: self.input.read_u64().await?,
             ..Message::default()
         };
         Ok((message, usize::try_from(bytes).unwrap_or(usize::MAX)))
@@ -193,14 +198,14 @@ impl Decoder {
 ///
 /// # Errors
 /// The message is larger than `bytes_max`, or malformed.
-pub(super) async fn take_message<M: prost::Message + Default>(
-    input: &mut Input,
+pub(super) async fn read_prefixed<M: prost::Message + Default>(
+    input: &mut BodyReader,
     bytes_max: u64,
 ) -> io::Result<(M, usize)> {
-    let length = input.take_number().await?;
+    let length = input.read_u64().await?;
     let size = usize::try_from(length).ok().filter(|_| length <= bytes_max);
     let size = size.ok_or_else(|| malformed(format!("a message of {length} bytes")))?;
-    let bytes: Bytes = input.take(size).await?;
+    let bytes: Bytes = input.read_exact(size).await?;
     let message = M::decode(bytes).map_err(|why| malformed(why.to_string()))?;
     Ok((message, size))
 }
@@ -252,7 +257,7 @@ mod tests {
     fn decoder(channel: Channel, bytes: &[u8], piece: usize) -> Decoder {
         let pieces: Vec<_> = bytes.chunks(piece).map(Bytes::copy_from_slice).collect();
         let body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
-        Decoder::new(channel, Input::new(body, Duration::from_secs(9)), FROM, TO)
+        Decoder::new(channel, BodyReader::new(body, Duration::from_secs(9)), FROM, TO)
     }
 
     async fn error(channel: Channel, bytes: &[u8]) -> io::ErrorKind {

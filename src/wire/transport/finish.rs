@@ -17,12 +17,12 @@ use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::local::Local;
-use super::refused::Refused;
+use super::local::LocalMember;
+use super::refused::PeerError;
 use super::stock::Program;
 use super::transport::Transport;
 use crate::net::blocking::{run_blocking, run_to_end};
-use crate::net::client::{Answer, LONG_BYTES_MAX};
+use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX};
 use crate::net::respond::JSON;
 use crate::net::version::Version;
 use kat_core::replica::Replica;
@@ -30,11 +30,11 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The route on which another member asks the leader to finish the migration.
-pub(super) const FINISH: &str = "/kat/migration/finish";
+pub(super) const FINISH_PATH: &str = "/kat/migration/finish";
 /// The route that makes a member record durably that it may not go back to etcd.
-pub(super) const CLOSE: &str = "/kat/migration/close";
+pub(super) const CLOSE_WAY_BACK_PATH: &str = "/kat/migration/close";
 /// The route on which a member reports whether it can still go back to etcd.
-pub(super) const WAY_BACK: &str = "/kat/migration/way-back";
+pub(super) const WAY_BACK_PATH: &str = "/kat/migration/way-back";
 
 /// The timeout for all steps of finishing, in which each member reads its whole store.
 const FINISH_WITHIN: Duration = Duration::from_secs(180);
@@ -54,14 +54,14 @@ impl Transport {
     /// `FailedPrecondition` if a member prevents it, and `Unavailable` if the call may succeed
     /// when it is repeated.
     pub(crate) async fn finish_migration(&self) -> Result<(), Status> {
-        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let Err(why) = self.finish_through_leader(&local).await else { return Ok(()) };
         let ways_back = self.ways_back(&local).await;
         Err(Status::new(why.code(), format!("{}. {ways_back}", why.message())))
     }
 
     /// Describes which members can still go back to etcd.
-    async fn ways_back(&self, local: &Local) -> String {
+    async fn ways_back(&self, local: &LocalMember) -> String {
         let is_open = async |member: &Member| match MemberId(member.id) {
             id if id == local.id() => Some(!local.replica.is_way_back_closed()),
             id if self.runs_stock(id) => Some(true),
@@ -75,18 +75,18 @@ impl Transport {
     /// Asks another kat member whether it can still go back to etcd; `None` if it does not answer.
     #[doc(hidden)]
     pub async fn is_way_back_open(&self, id: MemberId) -> Option<bool> {
-        let answer = timeout(REPORT_WITHIN, self.post_own(id, WAY_BACK, REPORT_WITHIN));
+        let answer = timeout(REPORT_WITHIN, self.post_as_member(id, WAY_BACK_PATH, REPORT_WITHIN));
         answer.await.ok()?.ok()?.text().parse().ok()
     }
 
-    async fn finish_through_leader(&self, local: &Local) -> Result<(), Status> {
+    async fn finish_through_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let leader = local.replica.status().leader;
         let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
         // Check before anything is sent to the leader, which may be stock etcd.
         self.check_programs(local).await?;
         match leader == local.id() {
             true => self.finish_as_leader(local).await?,
-            false => self.call(leader, FINISH, FINISH_WITHIN).await?,
+            false => self.call(leader, FINISH_PATH, FINISH_WITHIN).await?,
         }
         let deadline = Instant::now() + CATCH_UP_WITHIN;
         while local.replica.reader().is_compatible() && Instant::now() < deadline {
@@ -95,7 +95,7 @@ impl Transport {
         Ok(())
     }
 
-    async fn finish_as_leader(&self, local: &Local) -> Result<(), Status> {
+    async fn finish_as_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let replica = &local.replica;
         let later = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
         replica.linearize().await.map_err(|why| later(&why))?;
@@ -111,7 +111,7 @@ impl Transport {
         run_to_end(async move {
             // One member at a time, so that after a failure most can still go back to etcd.
             for member in &others {
-                this.call(MemberId(member.id), CLOSE, CLOSE_WITHIN).await?;
+                this.call(MemberId(member.id), CLOSE_WAY_BACK_PATH, CLOSE_WITHIN).await?;
             }
             close(replica.clone()).await?;
             let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
@@ -121,7 +121,7 @@ impl Transport {
     }
 
     /// Checks that all other members run kat, and returns them.
-    async fn check_programs(&self, local: &Local) -> Result<Vec<Member>, Status> {
+    async fn check_programs(&self, local: &LocalMember) -> Result<Vec<Member>, Status> {
         let mut others = local.replica.reader().members();
         others.retain(|member| member.id != local.id().0);
         let answers = join_all(others.iter().map(|member| self.version(&member.peer_ur_ls))).await;
@@ -137,7 +137,7 @@ impl Transport {
         Ok(others)
     }
 
-    async fn compare_stores(&self, local: &Local, others: &[Member]) -> Result<(), Status> {
+    async fn compare_stores(&self, local: &LocalMember, others: &[Member]) -> Result<(), Status> {
         let (cluster, reader) = (local.replica.identity().cluster, local.replica.reader().clone());
         let own = run_blocking(move || reader.hash_kv(0)).await?;
         let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
@@ -183,9 +183,9 @@ impl Transport {
         Ok(())
     }
 
-    /// Calls [`FINISH`] or [`CLOSE`] of a member.
+    /// Calls [`FINISH_PATH`] or [`CLOSE_WAY_BACK_PATH`] of a member.
     async fn call(&self, to: MemberId, path: &'static str, limit: Duration) -> Result<(), Status> {
-        let answer = self.post_own(to, path, limit).await?;
+        let answer = self.post_as_member(to, path, limit).await?;
         match answer.status {
             StatusCode::NO_CONTENT => Ok(()),
             StatusCode::UNPROCESSABLE_ENTITY => Err(Status::failed_precondition(answer.text())),
@@ -194,19 +194,21 @@ impl Transport {
     }
 
     /// POSTs an empty request to a kat-specific route of a member, with the proof of membership.
-    pub(super) async fn post_own(
+    pub(super) async fn post_as_member(
         &self,
         to: MemberId,
         path: &'static str,
         limit: Duration,
-    ) -> Result<Answer, Status> {
+    ) -> Result<BufferedResponse, Status> {
         let failed = |why: &dyn std::fmt::Display| {
             Status::unavailable(format!("member {to} does not answer: {why}"))
         };
-        let local = self.attached().map_err(|Refused(_, why)| failed(&why))?;
+        let local = self.attached().map_err(|PeerError(_, why)| failed(&why))?;
         let url = self.urls(to)?.into_iter().next().unwrap_or_default();
         let request = (self.prove(local.post(JSON)), Body::empty());
-        self.exchange(&url, path, request, limit, LONG_BYTES_MAX).await.map_err(|why| failed(&why))
+        self.exchange(&url, path, request, limit, LONG_RESPONSE_BYTES_MAX)
+            .await
+            .map_err(|why| failed(&why))
     }
 }
 
@@ -226,10 +228,10 @@ fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
     groups.into_iter().filter_map(group).collect::<Vec<_>>().join(" ")
 }
 
-/// Serves [`FINISH`].
+/// Serves [`FINISH_PATH`].
 pub(super) async fn serve_finish(
     State(transport): State<Transport>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, PeerError> {
     let local = transport.attached()?;
     respond(match local.replica.status().is_leader {
         true => transport.finish_as_leader(&local).await,
@@ -237,14 +239,18 @@ pub(super) async fn serve_finish(
     })
 }
 
-/// Serves [`CLOSE`].
-pub(super) async fn serve_close(State(transport): State<Transport>) -> Result<StatusCode, Refused> {
+/// Serves [`CLOSE_WAY_BACK_PATH`].
+pub(super) async fn serve_close(
+    State(transport): State<Transport>,
+) -> Result<StatusCode, PeerError> {
     let replica = transport.attached()?.replica.clone();
     respond(close(replica).await)
 }
 
-/// Serves [`WAY_BACK`].
-pub(super) async fn serve_way_back(State(transport): State<Transport>) -> Result<String, Refused> {
+/// Serves [`WAY_BACK_PATH`].
+pub(super) async fn serve_way_back(
+    State(transport): State<Transport>,
+) -> Result<String, PeerError> {
     Ok((!transport.attached()?.replica.is_way_back_closed()).to_string())
 }
 
@@ -253,13 +259,13 @@ async fn close(replica: Replica) -> Result<(), Status> {
     closed.map_err(|why| Status::unavailable(why.to_string()))
 }
 
-fn respond(outcome: Result<(), Status>) -> Result<StatusCode, Refused> {
+fn respond(outcome: Result<(), Status>) -> Result<StatusCode, PeerError> {
     let Err(why) = outcome else { return Ok(StatusCode::NO_CONTENT) };
     let status = match why.code() {
         Code::FailedPrecondition => StatusCode::UNPROCESSABLE_ENTITY,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    Err(Refused(status, why.message().to_owned().into()))
+    Err(PeerError(status, why.message().to_owned().into()))
 }
 
 fn prevents(member: &Member, fact: &str) -> Status {

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream;
 
 use super::codec::{Channel, Decoder, Encoder};
-use super::input::Input;
+use super::input::BodyReader;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Entry, Message, MessageType};
 
@@ -56,8 +56,8 @@ fn encode(channel: Channel, messages: &[Message]) -> BytesMut {
 fn decode(channel: Channel, bytes: &[u8], chunk_bytes: usize) -> Vec<Message> {
     let chunks: Vec<_> = bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect();
     let body = Body::from_stream(stream::iter(chunks.into_iter().map(Ok::<_, Infallible>)));
-    let mut decoder = Decoder::new(channel, Input::new(body, Duration::MAX), FROM, TO);
-    // `Input` needs timers, but no chunk is ever waited for.
+    let mut decoder = Decoder::new(channel, BodyReader::new(body, Duration::MAX), FROM, TO);
+    // `BodyReader` needs timers, but no chunk is ever waited for.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.expect("a runtime needs only memory").block_on(async {
         let mut messages = Vec::new();

@@ -25,7 +25,7 @@ pub(crate) const OTHER_HISTORY: &str =
 
 /// The members whose last response named a history that conflicts with this member's.
 #[derive(Default)]
-pub(crate) struct Differing(Mutex<BTreeMap<MemberId, History>>);
+pub(crate) struct ConflictingHistories(Mutex<BTreeMap<MemberId, History>>);
 
 /// Adds the header `x-kat-history`, with this member's history, to a request or a response.
 pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
@@ -37,7 +37,7 @@ pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
 
 /// Parses the header `x-kat-history`; `None` if it is missing or malformed.
 pub(super) fn parse(headers: &HeaderMap) -> Option<History> {
-    let mut words = identity::text(headers, &HEADER)?.split(' ');
+    let mut words = identity::header_text(headers, &HEADER)?.split(' ');
     let mut next = |radix| u64::from_str_radix(words.next()?, radix).ok();
     Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })
 }
@@ -54,14 +54,15 @@ pub(crate) async fn check_request(
         Some(own) => own.run == 0 && theirs.run != 0,
         None => replica.reader().members().is_empty(),
     };
-    if is_news && identity::author(headers).is_some_and(|id| replica.status().leader == Some(id)) {
+    if is_news && identity::sender_id(headers).is_some_and(|id| replica.status().leader == Some(id))
+    {
         let replica = replica.clone();
         spawn_blocking(move || replica.adopt_history(theirs)).await.ok();
     }
     Ok(())
 }
 
-impl Differing {
+impl ConflictingHistories {
     /// Rejects a peer's response if its history conflicts, and records the result.
     pub(crate) fn check_response(
         &self,
@@ -70,8 +71,8 @@ impl Differing {
         headers: &HeaderMap,
     ) -> Result<(), &'static str> {
         let cluster = replica.identity().cluster.to_string();
-        let is_member = identity::author(headers) == Some(member)
-            && identity::text(headers, &identity::CLUSTER) == Some(&cluster);
+        let is_member = identity::sender_id(headers) == Some(member)
+            && identity::header_text(headers, &identity::CLUSTER_ID_HEADER) == Some(&cluster);
         let Some(own) = replica.history().filter(|_| is_member) else { return Ok(()) };
         let Some(theirs) = parse(headers).filter(|theirs| own.conflicts_with(*theirs)) else {
             self.0.lock().remove(&member);
@@ -86,7 +87,7 @@ impl Differing {
 
     /// Returns a description of the conflict if the voters that may share this member's history are
     /// too few for a quorum; otherwise `None`.
-    pub(crate) fn outvote(&self, replica: &Replica) -> Option<String> {
+    pub(crate) fn describe_if_outvoted(&self, replica: &Replica) -> Option<String> {
         let differing = self.0.lock().clone();
         let (own, voters) = (replica.history()?, replica.reader().voters());
         let others: Vec<_> = differing

@@ -5,36 +5,37 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::net::version::{ETCD_VERSION, KAT};
+use crate::net::version::{ETCD_VERSION, KAT_VERSION_HEADER};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 
 /// The header with the sender's cluster ID.
-pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub(super) const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// The header with the sender's member ID.
-pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
+pub(super) const FROM_HEADER: HeaderName = HeaderName::from_static("x-server-from");
 /// The header with the ID of the member that a stream request is addressed to.
-pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
+pub(super) const TO_HEADER: HeaderName = HeaderName::from_static("x-raft-to");
 /// The header with the sender's peer URLs, separated by commas.
 pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 /// The header with the sender's etcd version.
-pub(super) const VERSION: HeaderName = HeaderName::from_static("x-server-version");
+pub(super) const VERSION_HEADER: HeaderName = HeaderName::from_static("x-server-version");
 /// The header with the oldest etcd version that the sender works with.
-const OLDEST: HeaderName = HeaderName::from_static("x-min-cluster-version");
+const MIN_VERSION_HEADER: HeaderName = HeaderName::from_static("x-min-cluster-version");
 
 /// The header that describes the sending [`Process`].
-pub(super) const PROCESS: HeaderName = HeaderName::from_static("x-kat-process");
+pub(super) const PROCESS_HEADER: HeaderName = HeaderName::from_static("x-kat-process");
 
 /// The header with the index of the last log entry that a member list reflects.
-pub(super) const APPLIED: HeaderName = HeaderName::from_static("x-kat-applied");
+pub(super) const APPLIED_INDEX_HEADER: HeaderName = HeaderName::from_static("x-kat-applied");
 
 /// The header with a snapshot's estimated size in bytes. The exact size is known only at its end.
-pub(super) const STORE_BYTES: HeaderName = HeaderName::from_static("x-kat-store-bytes");
+pub(super) const STORE_BYTES_HEADER: HeaderName = HeaderName::from_static("x-kat-store-bytes");
 /// The header with the disk space that a snapshot needs, in bytes, with its values compressed.
-pub(super) const DISK_BYTES: HeaderName = HeaderName::from_static("x-kat-disk-bytes");
+pub(super) const DISK_BYTES_HEADER: HeaderName = HeaderName::from_static("x-kat-disk-bytes");
 
 /// The header of a rejection that names the requester's cluster ID. It means that `kat-agent
 /// recover` has turned the responding member into a new cluster, without the requester.
-pub(super) const RECOVERED: HeaderName = HeaderName::from_static("x-kat-recovered-from");
+pub(super) const RECOVERED_FROM_HEADER: HeaderName =
+    HeaderName::from_static("x-kat-recovered-from");
 
 /// The oldest etcd version that this member works with, as in etcd.
 const OLDEST_VERSION: &str = "3.0.0";
@@ -68,7 +69,7 @@ impl Process {
 
 /// Parses the header `x-kat-process`; `None` if it is missing or malformed.
 pub(super) fn process(headers: &HeaderMap) -> Option<Process> {
-    let mut words = text(headers, &PROCESS)?.split(' ');
+    let mut words = header_text(headers, &PROCESS_HEADER)?.split(' ');
     let number = u64::from_str_radix(words.next()?, 16).ok()?;
     let mut next = || words.next()?.parse().ok();
     Some(Process { number, term: Term(next()?), last: LogIndex(next()?) })
@@ -76,12 +77,12 @@ pub(super) fn process(headers: &HeaderMap) -> Option<Process> {
 
 /// Parses the header `x-kat-process`, but only if the sender is the member `id`.
 pub(super) fn process_of(headers: &HeaderMap, id: MemberId) -> Option<Process> {
-    process(headers).filter(|_| author(headers) == Some(id))
+    process(headers).filter(|_| sender_id(headers) == Some(id))
 }
 
 /// Returns the member that has sent a request or a response.
-pub(super) fn author(headers: &HeaderMap) -> Option<MemberId> {
-    text(headers, &FROM).and_then(member_id)
+pub(super) fn sender_id(headers: &HeaderMap) -> Option<MemberId> {
+    header_text(headers, &FROM_HEADER).and_then(member_id)
 }
 
 /// Encodes a member ID or cluster ID as a hexadecimal header value.
@@ -92,11 +93,11 @@ pub(super) fn hex(id: u64) -> HeaderValue {
 /// Builds the headers that identify this member in a request to a peer.
 pub(super) fn headers(cluster: ClusterId, from: MemberId, peer_urls: &[String]) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.insert(CLUSTER, hex(cluster.0));
-    headers.insert(FROM, hex(from.0));
-    headers.insert(VERSION, HeaderValue::from_static(ETCD_VERSION));
-    headers.insert(OLDEST, HeaderValue::from_static(OLDEST_VERSION));
-    headers.insert(KAT, KAT_VERSION);
+    headers.insert(CLUSTER_ID_HEADER, hex(cluster.0));
+    headers.insert(FROM_HEADER, hex(from.0));
+    headers.insert(VERSION_HEADER, HeaderValue::from_static(ETCD_VERSION));
+    headers.insert(MIN_VERSION_HEADER, HeaderValue::from_static(OLDEST_VERSION));
+    headers.insert(KAT_VERSION_HEADER, KAT_VERSION);
     if let Ok(urls) = HeaderValue::try_from(peer_urls.join(",")) {
         headers.insert(PEER_URLS, urls);
     }
@@ -106,14 +107,16 @@ pub(super) fn headers(cluster: ClusterId, from: MemberId, peer_urls: &[String]) 
 /// Checks that a request names this cluster and a compatible version. The error is the text that
 /// stock etcd logs.
 pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'static str> {
-    let version = |name: &HeaderName| text(headers, name).and_then(minor_version);
+    let version = |name: &HeaderName| header_text(headers, name).and_then(minor_version);
     let (ours, oldest) = (minor_version(ETCD_VERSION), minor_version(OLDEST_VERSION));
-    let is_known = version(&VERSION).is_some_and(|theirs| Some(theirs) >= oldest)
-        && version(&OLDEST).is_some_and(|oldest| Some(oldest) <= ours);
+    let is_known = version(&VERSION_HEADER).is_some_and(|theirs| Some(theirs) >= oldest)
+        && version(&MIN_VERSION_HEADER).is_some_and(|oldest| Some(oldest) <= ours);
     if !is_known {
         return Err(OTHER_VERSION);
     }
-    if member_id(text(headers, &CLUSTER).unwrap_or_default()) != Some(MemberId(cluster.0)) {
+    if member_id(header_text(headers, &CLUSTER_ID_HEADER).unwrap_or_default())
+        != Some(MemberId(cluster.0))
+    {
         return Err(OTHER_CLUSTER);
     }
     Ok(())
@@ -121,17 +124,19 @@ pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'sta
 
 /// Whether a response comes from a member of another cluster.
 pub(super) fn names_other_cluster(headers: &HeaderMap, own: ClusterId) -> bool {
-    text(headers, &CLUSTER).and_then(member_id).is_some_and(|theirs| theirs.0 != own.0)
+    header_text(headers, &CLUSTER_ID_HEADER)
+        .and_then(member_id)
+        .is_some_and(|theirs| theirs.0 != own.0)
 }
 
 /// Returns the member ID and the peer URLs of a request's sender.
 pub(super) fn sender(headers: &HeaderMap) -> Option<(MemberId, Vec<String>)> {
-    let urls = text(headers, &PEER_URLS)?.split(',').map(str::to_owned).collect();
-    Some((author(headers)?, urls))
+    let urls = header_text(headers, &PEER_URLS)?.split(',').map(str::to_owned).collect();
+    Some((sender_id(headers)?, urls))
 }
 
 /// Returns a header's value; `None` if it is missing or not ASCII text.
-pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
@@ -159,29 +164,29 @@ mod tests {
     #[test]
     fn members_of_other_clusters_and_old_versions_are_refused() {
         let check = |name, value| check(&with(name, value), ClusterId(0xca7));
-        assert_eq!(check(FROM, "1"), Ok(()));
+        assert_eq!(check(FROM_HEADER, "1"), Ok(()));
         for version in ["3.0.0", "3.5.24", "3.9.1", "4.0.0-alpha.0"] {
-            assert_eq!(check(VERSION, version), Ok(()), "{version}");
+            assert_eq!(check(VERSION_HEADER, version), Ok(()), "{version}");
         }
         for version in ["2.3.8", "", "3", "x.y.z", "-3.5.0"] {
-            assert_eq!(check(VERSION, version), Err(OTHER_VERSION), "{version}");
+            assert_eq!(check(VERSION_HEADER, version), Err(OTHER_VERSION), "{version}");
         }
-        assert_eq!(check(OLDEST, "3.7.9"), Ok(()));
-        assert_eq!(check(OLDEST, "3.8.0"), Err(OTHER_VERSION));
+        assert_eq!(check(MIN_VERSION_HEADER, "3.7.9"), Ok(()));
+        assert_eq!(check(MIN_VERSION_HEADER, "3.8.0"), Err(OTHER_VERSION));
         for cluster in ["ca8", "", "0", "nonsense", "ca7ca7ca7ca7ca7ca7"] {
-            assert_eq!(check(CLUSTER, cluster), Err(OTHER_CLUSTER), "{cluster}");
+            assert_eq!(check(CLUSTER_ID_HEADER, cluster), Err(OTHER_CLUSTER), "{cluster}");
         }
     }
 
     #[test]
     fn a_process_is_read_as_it_was_written() {
         let process = Process { number: u64::MAX, term: Term(7), last: LogIndex(u64::MAX) };
-        let mut headers = with(FROM, "a");
-        headers.insert(PROCESS, process.header());
+        let mut headers = with(FROM_HEADER, "a");
+        headers.insert(PROCESS_HEADER, process.header());
         assert_eq!(process_of(&headers, MemberId(10)), Some(process));
         assert_eq!(process_of(&headers, MemberId(11)), None);
         for nonsense in ["", "1", "1 2", "1 2 -3", "x 2 3"] {
-            assert_eq!(super::process(&with(PROCESS, nonsense)), None, "{nonsense}");
+            assert_eq!(super::process(&with(PROCESS_HEADER, nonsense)), None, "{nonsense}");
         }
     }
 
@@ -190,7 +195,7 @@ mod tests {
         let found = sender(&with(PEER_URLS, "http://a:1,https://b:2"));
         let urls = ["http://a:1", "https://b:2"].map(str::to_owned).to_vec();
         assert_eq!(found, Some((MemberId(1), urls)));
-        assert_eq!(sender(&with(FROM, "0")), None);
+        assert_eq!(sender(&with(FROM_HEADER, "0")), None);
         assert_eq!(sender(&HeaderMap::new()), None);
     }
 }

@@ -12,13 +12,13 @@ use http::{Method, Response, StatusCode};
 use super::activity::Activity;
 use super::codec::{Channel, Decoder};
 use super::identity;
-use super::input::Input;
-use super::known::{Exclusion, Known, runs_kat};
-use super::local::Local;
-use super::outgoing::SILENCE_MAX;
+use super::input::BodyReader;
+use super::known::{Exclusion, PeerRecord, runs_kat};
+use super::local::LocalMember;
+use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::refused::UNKNOWN_SENDER;
 use super::stock;
-use super::urls::Urls;
+use super::urls::PeerUrls;
 use kat_proto::ids::MemberId;
 
 /// The pause before a stream is opened again, as in etcd.
@@ -31,13 +31,13 @@ const REFUSAL_BYTES_MAX: usize = 4 << 10;
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) id: MemberId,
-    pub(super) urls: Arc<Urls>,
+    pub(super) urls: Arc<PeerUrls>,
     pub(super) activity: Arc<Activity>,
-    pub(super) known: Arc<Known>,
+    pub(super) known: Arc<PeerRecord>,
 }
 
 /// Receives a peer's messages on one stream, and reopens the stream whenever it ends.
-pub(super) async fn receive(local: Arc<Local>, sender: Sender, channel: Channel) {
+pub(super) async fn receive(local: Arc<LocalMember>, sender: Sender, channel: Channel) {
     let mut has_worked = false;
     loop {
         let began = Instant::now();
@@ -59,7 +59,7 @@ pub(super) async fn receive(local: Arc<Local>, sender: Sender, channel: Channel)
 }
 
 async fn receive_once(
-    local: &Local,
+    local: &LocalMember,
     sender: &Sender,
     channel: Channel,
     has_worked: &mut bool,
@@ -67,7 +67,7 @@ async fn receive_once(
     let Some(url) = sender.urls.used() else {
         return Err(io::Error::other("the member has no peer URLs"));
     };
-    let mut is_replaced = local.client.is_replaced();
+    let mut is_replaced = local.client.reconnect_signal();
     let mut body = open(local, sender, &url, channel).await.inspect_err(|_why| {
         sender.urls.failed(&url);
     })?;
@@ -82,22 +82,27 @@ async fn receive_once(
         }
         // The sender ends the old stream when the new one opens, after the messages that it has
         // written there.
-        let next = local.client.is_replaced();
-        let rest = tokio::time::timeout(SILENCE_MAX, reading);
+        let next = local.client.reconnect_signal();
+        let rest = tokio::time::timeout(PEER_IDLE_TIMEOUT, reading);
         let (opened, _ended) = tokio::join!(open(local, sender, &url, channel), rest);
         (body, is_replaced) = (opened?, next);
     }
 }
 
 /// Passes the messages of a stream to raft, until the stream ends.
-async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> io::Result<()> {
+async fn read(
+    local: &LocalMember,
+    sender: &Sender,
+    channel: Channel,
+    body: Body,
+) -> io::Result<()> {
     let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
-    let input = Input::new(body, SILENCE_MAX);
+    let input = BodyReader::new(body, PEER_IDLE_TIMEOUT);
     let mut messages = Decoder::new(channel, input, sender.id, local.id());
     loop {
         let (message, bytes) = messages.next().await?;
         received.inc_by(bytes as u64);
-        sender.known.heard(&message);
+        sender.known.record_promise(&message);
         if let Err(why) = local.receive(message, bytes).await {
             tracing::debug!("peer-id" = sender.id.to_string(), why, "dropped a message");
         }
@@ -105,15 +110,15 @@ async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> i
 }
 
 /// Opens the stream on which a peer sends raft messages to this member.
-async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::Result<Body> {
+async fn open(local: &LocalMember, from: &Sender, url: &str, channel: Channel) -> io::Result<Body> {
     let path = format!("/raft/stream/{}/{}", channel.name(), local.id());
-    let request = local.request(Method::GET).header(identity::TO, identity::hex(from.id.0));
+    let request = local.request(Method::GET).header(identity::TO_HEADER, identity::hex(from.id.0));
     let has_served = local.has_served(from.id);
-    let response = local.client.send(url, &path, request, Body::empty(), SILENCE_MAX).await;
+    let response = local.client.send(url, &path, request, Body::empty(), PEER_IDLE_TIMEOUT).await;
     let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
     let headers = response.headers();
     if identity::names_other_cluster(headers, local.replica.identity().cluster) {
-        from.activity.other_cluster();
+        from.activity.log_cluster_mismatch();
     }
     let checked = if local.is_stock(headers) {
         stock::check_headers(headers).inspect(|()| from.known.set_stock(stock::release(headers)))
@@ -136,9 +141,10 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
 }
 
 /// Describes why a peer rejected a stream, and checks whether the response excludes this member.
-async fn refusal(local: &Local, url: &str, response: Response<Body>) -> String {
+async fn refusal(local: &LocalMember, url: &str, response: Response<Body>) -> String {
     let (head, body) = response.into_parts();
-    let text = tokio::time::timeout(SILENCE_MAX, axum::body::to_bytes(body, REFUSAL_BYTES_MAX));
+    let text =
+        tokio::time::timeout(PEER_IDLE_TIMEOUT, axum::body::to_bytes(body, REFUSAL_BYTES_MAX));
     let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
     let text = String::from_utf8_lossy(&text).trim_end().to_owned();
     local.check_refusal(url, head.status, &head.headers, &text);

@@ -1,4 +1,4 @@
-//! [`Input`]: reads the body of a request or response of another member, by size or in
+//! [`BodyReader`]: reads the body of a request or response of another member, by size or in
 //! chunks.
 
 use std::io;
@@ -9,24 +9,24 @@ use futures::StreamExt as _;
 
 /// A buffered reader of an HTTP body. It allocates memory only for bytes that have arrived, however
 /// many the caller requests.
-pub(super) struct Input {
+pub(super) struct BodyReader {
     body: axum::body::BodyDataStream,
     /// The idle timeout: the longest wait for the next chunk.
     patience: Duration,
     received: BytesMut,
 }
 
-impl Input {
+impl BodyReader {
     /// Creates a reader that fails if no chunk of the body arrives for `patience`.
-    pub(super) fn new(body: axum::body::Body, patience: Duration) -> Input {
-        Input { body: body.into_data_stream(), patience, received: BytesMut::new() }
+    pub(super) fn new(body: axum::body::Body, patience: Duration) -> BodyReader {
+        BodyReader { body: body.into_data_stream(), patience, received: BytesMut::new() }
     }
 
     /// Reads exactly `size` bytes.
     ///
     /// # Errors
     /// The body ends early, the connection breaks, or the idle timeout expires.
-    pub(super) async fn take(&mut self, size: usize) -> io::Result<Bytes> {
+    pub(super) async fn read_exact(&mut self, size: usize) -> io::Result<Bytes> {
         while self.received.len() < size {
             let piece = self.receive().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             self.received.extend_from_slice(&piece);
@@ -35,8 +35,8 @@ impl Input {
     }
 
     /// Reads a big-endian `u64`.
-    pub(super) async fn take_number(&mut self) -> io::Result<u64> {
-        let bytes = self.take(size_of::<u64>()).await?;
+    pub(super) async fn read_u64(&mut self) -> io::Result<u64> {
+        let bytes = self.read_exact(size_of::<u64>()).await?;
         Ok(bytes.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
     }
 

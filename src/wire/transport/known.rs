@@ -1,4 +1,4 @@
-//! [`Known`]: what this member knows about a peer, and how it detects a copy of that peer.
+//! [`PeerRecord`]: what this member knows about a peer, and how it detects a copy of that peer.
 //!
 //! A data directory that was copied, or restored from a backup, has its member's ID, but not the
 //! member's later *promises*: the votes that it has cast and the log entries that it has
@@ -31,8 +31,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::identity::{self, Process};
-use super::local::Local;
-use super::urls::Urls;
+use super::local::LocalMember;
+use super::urls::PeerUrls;
 use crate::net::client::{Client, request};
 use kat_core::replica::{GENESIS, Status};
 use kat_core::store::stock::Release;
@@ -41,7 +41,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// The timeout for the process at a peer URL to respond; after it, the URL counts as unserved. The
 /// peer whose request waits for this check gives up after five seconds, and retries.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why the other members reject a process that claims a member's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl Exclusion {
 
 /// This member's knowledge of one peer: its program, its process, and what it has acknowledged.
 #[derive(Default)]
-pub(super) struct Known(Mutex<State>);
+pub(super) struct PeerRecord(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -115,7 +115,7 @@ struct State {
     promised: (Term, LogIndex),
 }
 
-impl Known {
+impl PeerRecord {
     /// Whether the member is known to run kat. Stock etcd must not get an entry of kat.
     pub(super) fn is_kat(&self) -> bool {
         self.0.lock().is_kat
@@ -146,7 +146,7 @@ impl Known {
     }
 
     /// Records the vote or append acknowledgement in a message that arrived on the peer's stream.
-    pub(super) fn heard(&self, message: &Message) {
+    pub(super) fn record_promise(&self, message: &Message) {
         let index = match message.r#type() {
             MessageType::MsgAppendResponse if !message.reject => message.index,
             MessageType::MsgRequestVoteResponse if !message.reject => 0,
@@ -158,13 +158,13 @@ impl Known {
 
     /// Records the append acknowledgement in a message that `process` has POSTed, if raft counts it
     /// too and the process is the peer's. `own` is this member's raft status.
-    pub(super) fn heard_posted(&self, message: &Message, process: Process, own: &Status) {
+    pub(super) fn record_posted_promise(&self, message: &Message, process: Process, own: &Status) {
         let is_counted = message.r#type() == MessageType::MsgAppendResponse
             && own.is_leader
             && Term(message.term) == own.term
             && LogIndex(message.index) <= own.last;
         if is_counted && self.is(process) {
-            self.heard(message);
+            self.record_promise(message);
         }
     }
 
@@ -205,16 +205,16 @@ pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) ->
         return true;
     }
     let head = request(Method::GET);
-    let answer = client.ask(url, "/version", head, Body::empty(), ANSWER_WITHIN).await;
+    let answer = client.exchange_short(url, "/version", head, Body::empty(), PROBE_TIMEOUT).await;
     let versions = answer.ok().and_then(|it| serde_json::from_slice::<Value>(&it.body).ok());
     versions.is_some_and(|versions| versions["katformat"].is_u64())
 }
 
 /// Checks that a request of a member comes from the process that runs it.
 pub(super) async fn admit(
-    local: &Local,
+    local: &LocalMember,
     id: MemberId,
-    (known, urls): (&Known, &Urls),
+    (known, urls): (&PeerRecord, &PeerUrls),
     process: Option<Process>,
 ) -> Result<(), Exclusion> {
     let new = process.filter(|process| !known.is(*process));
@@ -240,9 +240,12 @@ fn has_empty_log(process: Process) -> bool {
 }
 
 /// Probes the peer URL of member `id`, and returns the process that answers as that member, if any.
-async fn at_peer_url(local: &Local, id: MemberId, urls: &Urls) -> Option<Process> {
+async fn at_peer_url(local: &LocalMember, id: MemberId, urls: &PeerUrls) -> Option<Process> {
     let (url, head) = (urls.used()?, request(Method::GET));
-    let answer = local.client.ask(&url, "/raft/probing", head, Body::empty(), ANSWER_WITHIN).await;
+    let answer = local
+        .client
+        .exchange_short(&url, "/raft/probing", head, Body::empty(), PROBE_TIMEOUT)
+        .await;
     identity::process_of(&answer.ok()?.headers, id)
 }
 
@@ -261,20 +264,20 @@ mod tests {
     #[test]
     fn a_new_process_has_what_the_member_has_promised() {
         use MessageType::{MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse};
-        let (known, outdated) = (Known::default(), Err(Exclusion::Outdated));
+        let (known, outdated) = (PeerRecord::default(), Err(Exclusion::Outdated));
         let accept = |process| known.accept(process, true);
         assert_eq!(accept(process(1, 2, 10)), Ok(()));
-        known.heard(&message(MsgAppendResponse, 2, 20, false));
-        known.heard(&message(MsgAppendResponse, 2, 15, false));
+        known.record_promise(&message(MsgAppendResponse, 2, 20, false));
+        known.record_promise(&message(MsgAppendResponse, 2, 15, false));
         assert_eq!(accept(process(1, 2, 10)), Ok(()), "a late request of the same process");
         assert_eq!(accept(process(2, 2, 19)), outdated);
         assert_eq!(accept(process(2, 2, 20)), Ok(()));
         assert_eq!(accept(process(1, 2, 20)), Ok(()), "the first one goes on");
         // No promises: a refusal, and the vote of an election that has not begun.
-        known.heard(&message(MsgAppendResponse, 2, 30, true));
-        known.heard(&message(MsgRequestPreVoteResponse, 3, 0, false));
+        known.record_promise(&message(MsgAppendResponse, 2, 30, true));
+        known.record_promise(&message(MsgRequestPreVoteResponse, 3, 0, false));
         assert_eq!(accept(process(3, 2, 20)), Ok(()));
-        known.heard(&message(MsgRequestVoteResponse, 3, 0, false));
+        known.record_promise(&message(MsgRequestVoteResponse, 3, 0, false));
         assert_eq!(accept(process(4, 2, 90)), outdated, "it may vote a second time");
         // A later raft leader has replaced entries.
         assert_eq!(accept(process(4, 3, 12)), Ok(()));
@@ -284,12 +287,12 @@ mod tests {
     fn a_posted_message_is_no_promise_unless_the_raft_leader_counts_on_it() {
         use MessageType::{MsgAppendResponse, MsgRequestVoteResponse};
         let is_promise = |kind, (term, index), number, is_leader| {
-            let known = Known::default();
+            let known = PeerRecord::default();
             known.accept(process(1, 2, 10), true).unwrap();
             let own = Status { term: Term(2), last: LogIndex(20), is_leader, ..Status::default() };
             let sender = process(number, 2, 10).unwrap();
-            known.heard_posted(&message(kind, term, index, false), sender, &own);
-            known.promised() != Known::default().promised()
+            known.record_posted_promise(&message(kind, term, index, false), sender, &own);
+            known.promised() != PeerRecord::default().promised()
         };
         assert!(is_promise(MsgAppendResponse, (2, 20), 1, true));
         assert!(!is_promise(MsgAppendResponse, (2, 20), 7, true), "another process");
@@ -302,11 +305,12 @@ mod tests {
 
     #[test]
     fn a_member_that_has_served_has_no_empty_log() {
-        let accept = |last, has_served| Known::default().accept(process(1, 9, last), has_served);
+        let accept =
+            |last, has_served| PeerRecord::default().accept(process(1, 9, last), has_served);
         assert_eq!(accept(0, false), Ok(()));
         assert_eq!(accept(1, true), Err(Exclusion::Outdated));
         assert_eq!(accept(2, true), Ok(()));
-        let restored = Known::default().accept(process(1, 1, 3), true);
+        let restored = PeerRecord::default().accept(process(1, 1, 3), true);
         assert_eq!(restored, Err(Exclusion::Outdated));
     }
 

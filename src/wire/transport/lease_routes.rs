@@ -8,8 +8,8 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::raft_routes::read;
-use super::refused::Refused;
+use super::raft_routes::read_body;
+use super::refused::PeerError;
 use super::transport::Transport;
 use crate::net::blocking::run_blocking;
 use crate::net::respond::respond;
@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Limits how many key lists of leases are built concurrently; further requests wait. A lease may
 /// have any number of keys.
-static LISTS: Semaphore = Semaphore::const_new(2);
+static KEY_LIST_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// The content type of protobuf requests and responses.
 pub(super) const PROTOBUF: &str = "application/protobuf";
@@ -59,14 +59,14 @@ pub(super) struct RenewalRequest {
 pub(super) async fn renew(
     State(transport): State<Transport>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     let replica = &transport.attached()?.replica;
     let RenewalRequest { id, user } = decode(request).await?;
     let failed = |failure| refused(&failure, StatusCode::BAD_REQUEST);
     if let Some(user) = user
         && !replica.may_renew(&user, LeaseId(id)).await.map_err(failed)?
     {
-        return Err(Refused::new(StatusCode::FORBIDDEN, "permission denied"));
+        return Err(PeerError::new(StatusCode::FORBIDDEN, "permission denied"));
     }
     let ttl = replica.keep_alive_for_other(LeaseId(id)).await.map_err(failed)?;
     if ttl <= 0 {
@@ -80,7 +80,7 @@ pub(super) async fn renew(
 pub(super) async fn time_to_live(
     State(transport): State<Transport>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     let replica = &transport.attached()?.replica;
     let InternalRequest { time_to_live } = decode(request).await?;
     let pb::LeaseTimeToLiveRequest { id, keys } = time_to_live.unwrap_or_default();
@@ -99,7 +99,7 @@ pub(super) async fn time_to_live(
         return Ok(encode(&InternalResponse { time_to_live: Some(response) }));
     }
     // List the keys on another thread, because this thread also carries raft messages.
-    let _turn = LISTS.acquire().await;
+    let _turn = KEY_LIST_PERMITS.acquire().await;
     let reader = replica.reader().clone();
     let list = move || {
         response.keys = reader.lease(LeaseId(id))?.keys;
@@ -107,33 +107,33 @@ pub(super) async fn time_to_live(
     };
     let listed = run_blocking(list).await;
     let failed =
-        |why: Status| Refused(StatusCode::INTERNAL_SERVER_ERROR, why.message().to_owned().into());
+        |why: Status| PeerError(StatusCode::INTERNAL_SERVER_ERROR, why.message().to_owned().into());
     listed.map_err(failed)?.ok_or_else(not_found)
 }
 
-async fn decode<M: Message + Default>(request: Request) -> Result<M, Refused> {
-    let bytes = read(request.into_body(), REQUEST_BYTES_MAX).await?;
-    M::decode(bytes).map_err(|_why| Refused::bad("error unmarshalling request"))
+async fn decode<M: Message + Default>(request: Request) -> Result<M, PeerError> {
+    let bytes = read_body(request.into_body(), REQUEST_BYTES_MAX).await?;
+    M::decode(bytes).map_err(|_why| PeerError::bad("error unmarshalling request"))
 }
 
 fn encode(message: &impl Message) -> Response {
     respond(StatusCode::OK, PROTOBUF, message.encode_to_vec())
 }
 
-fn not_found() -> Refused {
-    Refused::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
+fn not_found() -> PeerError {
+    PeerError::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
 }
 
 /// Maps a failure to etcd's HTTP error, on which the peer retries, perhaps with another leader.
-fn refused(failure: &Failure, otherwise: StatusCode) -> Refused {
+fn refused(failure: &Failure, otherwise: StatusCode) -> PeerError {
     match failure {
-        Failure::Unavailable(Unavailable::TimedOut) => Refused::new(
+        Failure::Unavailable(Unavailable::TimedOut) => PeerError::new(
             StatusCode::REQUEST_TIMEOUT,
             "waiting for node to catch up its applied index has timed out",
         ),
         Failure::Unavailable(Unavailable::NoLeader | Unavailable::LeaderChanged) => {
-            Refused::new(otherwise, "not a primary lessor")
+            PeerError::new(otherwise, "not a primary lessor")
         }
-        other => Refused(otherwise, other.to_string().into()),
+        other => PeerError(otherwise, other.to_string().into()),
     }
 }

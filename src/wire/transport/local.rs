@@ -1,4 +1,4 @@
-//! [`Local`]: the state of this member that all its peer connections share.
+//! [`LocalMember`]: the state of this member that all its peer connections share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use http::{HeaderMap, HeaderName, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::history::{self, Differing};
+use super::history::{self, ConflictingHistories};
 use super::identity::{self, Process};
 use super::known::Exclusion;
 use super::metrics::Metrics;
 use super::refused::{FailureLog, RefusalLog};
-use super::snapshot::arrivals::Arrivals;
+use super::snapshot::arrivals::IncomingSnapshots;
 use crate::net::client::{Client, request};
 use crate::net::version::is_kat;
 use kat_core::replica::{Replica, Status};
@@ -23,7 +23,7 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
 /// This member's replica, and the state that all its peer connections share.
-pub(super) struct Local {
+pub(super) struct LocalMember {
     pub(super) replica: Replica,
     /// The random number that identifies this process, and distinguishes it from a copy.
     pub(super) number: u64,
@@ -42,9 +42,9 @@ pub(super) struct Local {
     /// because such a process sends only one or two requests.
     pub(super) exclusions: RefusalLog,
     /// The members whose history conflicts with this member's.
-    pub(super) differing: Differing,
+    pub(super) differing: ConflictingHistories,
     /// The state of incoming snapshots.
-    pub(super) arrivals: Arrivals,
+    pub(super) arrivals: IncomingSnapshots,
     /// Limits how many large POSTed raft messages are read concurrently.
     pub(super) bodies: Semaphore,
     /// Allows one HashKV of the store at a time.
@@ -60,7 +60,7 @@ const TO_OTHER: &str = "cannot process message to mismatch member";
 /// The error text with which a peer rejects a removed member.
 pub(super) const REMOVED: &str = "removed member";
 
-impl Local {
+impl LocalMember {
     /// The id of this member.
     pub(super) fn id(&self) -> MemberId {
         self.replica.identity().member
@@ -98,7 +98,7 @@ impl Local {
         let own = members.find(|member| member.id == identity.member.0);
         let urls = own.map(|own| own.peer_ur_ls).unwrap_or_default();
         let mut headers = identity::headers(identity.cluster, identity.member, &urls);
-        headers.insert(identity::PROCESS, self.process().header());
+        headers.insert(identity::PROCESS_HEADER, self.process().header());
         history::announce(&self.replica, &mut headers);
         headers
     }
@@ -119,7 +119,7 @@ impl Local {
     }
 
     /// Reports to raft and the metrics that messages to a member were lost, or may have been.
-    pub(super) fn lost(&self, member: MemberId) {
+    pub(super) fn report_lost_messages(&self, member: MemberId) {
         self.count_failure(member);
         self.replica.unreachable(member);
     }
@@ -137,17 +137,19 @@ impl Local {
         headers: &HeaderMap,
         text: &str,
     ) {
-        if !self.believes(url) {
+        if !self.may_exclude_us(url) {
             return;
         }
         let names_ours = |header: &HeaderName| {
-            let cluster = identity::text(headers, header);
+            let cluster = identity::header_text(headers, header);
             cluster == Some(&self.replica.identity().cluster.to_string())
         };
-        let is_ours = names_ours(&identity::CLUSTER);
+        let is_ours = names_ours(&identity::CLUSTER_ID_HEADER);
         // This member keeps running: the operator may have recovered the wrong node while the other
         // members have a quorum.
-        if names_ours(&identity::RECOVERED) && !self.is_recovery_logged.swap(true, Relaxed) {
+        if names_ours(&identity::RECOVERED_FROM_HEADER)
+            && !self.is_recovery_logged.swap(true, Relaxed)
+        {
             let event = "recovered_without";
             let hint = "if this cluster has lost its quorum, move the data directory away and join";
             tracing::error!(event, hint, "a member was made a cluster of its own by recover");
@@ -166,7 +168,7 @@ impl Local {
     /// Whether the server at `url` may exclude this member, which requires a URL of a listed
     /// member. An unknown sender has named its own URL, and may be a non-member. Only a new
     /// learner, which has no member list yet, must trust any URL.
-    fn believes(&self, url: &str) -> bool {
+    fn may_exclude_us(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
         let relocated = self.relocated.lock();
         let moved = members.iter().filter_map(|it| relocated.get(&MemberId(it.id))).flatten();

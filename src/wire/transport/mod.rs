@@ -72,7 +72,7 @@ pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
 pub use self::queries::Queries;
-pub use self::query::Answered;
+pub use self::query::MemberAnswer;
 pub(crate) use self::refused::UNDER_REPAIR;
 pub use self::repair::closed_routes;
 pub use self::roles::overwrites_role;
@@ -80,4 +80,8 @@ pub use self::routes::OPEN_TO_REVOKED;
 pub use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::version as version_response;
-pub use kat_upkeep::Unanswered;
+pub use kat_upkeep::QueryError;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{MemberAnswer as Answered, QueryError as Unanswered};

@@ -13,22 +13,22 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::identity;
-use super::input::Input;
+use super::input::BodyReader;
 use super::query::unanswered;
-use super::repair::{CLAIM, CLAIMANT, STATE_PATH, STORE_PATH};
-use super::snapshot::receive::Joiner;
+use super::repair::{CLAIM_PATH, CLAIMANT_PATH, STATE_PATH, STORE_PATH};
+use super::snapshot::receive::ChunkReader;
 use super::stock::Program;
 use super::survey::responder;
 use super::transport::Transport;
-use crate::net::client::{SHORT_BYTES_MAX, request};
-use kat_core::replica::repair::{Fetched, import};
-use kat_core::replica::{Engines, Unusable};
+use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request};
+use kat_core::replica::repair::{FetchedStore, import};
+use kat_core::replica::{Engines, UnusableMember};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_upkeep::hashes::Answer;
-use kat_upkeep::messages::{Call, Fetch};
-use kat_upkeep::{Beacon, Network, Responder, SILENCE_MAX, Unanswered};
+use kat_upkeep::messages::{Call, FetchRequest};
+use kat_upkeep::{Beacon, Network, PeerIdentity, QueryError, SILENCE_MAX};
 
 /// The most received chunks that may queue for the import; then reading the connection pauses.
 const CHUNKS_MAX: usize = 8;
@@ -45,8 +45,8 @@ impl Network for Transport {
         self.active_since(member).is_some()
     }
 
-    async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder> {
-        responder(&self.survey(url, "/members", limit).await?)
+    async fn identify(&self, url: &str, limit: Duration) -> io::Result<PeerIdentity> {
+        responder(&self.get_at_url(url, "/members", limit).await?)
     }
 
     async fn is_migrated(&self, url: &str) -> Option<bool> {
@@ -56,15 +56,15 @@ impl Network for Transport {
     async fn send(&self, url: &str, call: Call, limit: Duration) -> io::Result<Option<Vec<u8>>> {
         let (path, request) = match call {
             Call::State => (STATE_PATH, (request(Method::GET), Body::empty())),
-            Call::Claimant => (CLAIMANT, (request(Method::GET), Body::empty())),
+            Call::Claimant => (CLAIMANT_PATH, (request(Method::GET), Body::empty())),
             Call::Claim(cluster, asked) => {
                 let headers = identity::headers(cluster, MemberId::default(), &asked.peer_urls);
                 let head =
                     headers.iter().fold(request(Method::POST), |to, it| to.header(it.0, it.1));
-                (CLAIM, (head, serde_json::to_vec(&asked)?.into()))
+                (CLAIM_PATH, (head, serde_json::to_vec(&asked)?.into()))
             }
         };
-        let answer = self.exchange(url, path, request, limit, SHORT_BYTES_MAX).await?;
+        let answer = self.exchange(url, path, request, limit, SHORT_RESPONSE_BYTES_MAX).await?;
         match answer.status {
             StatusCode::OK => Ok(Some(answer.body.into())),
             StatusCode::NOT_FOUND => Ok(None),
@@ -78,7 +78,7 @@ impl Network for Transport {
         name: &str,
         arguments: Value,
         limit: Duration,
-    ) -> Result<Value, Unanswered> {
+    ) -> Result<Value, QueryError> {
         self.query(to, name, &arguments, limit).await.map_err(|why| unanswered(&why))
     }
 
@@ -91,9 +91,9 @@ impl Network for Transport {
     async fn fetch(
         &self,
         url: &str,
-        fetch: Fetch,
+        fetch: FetchRequest,
         into: Engines,
-    ) -> io::Result<Result<Fetched, Unusable>> {
+    ) -> io::Result<Result<FetchedStore, UnusableMember>> {
         let mut input = self.request_store(url, serde_json::to_vec(&fetch)?).await?;
         let ((out, pieces), beacon) = (mpsc::channel(CHUNKS_MAX), Arc::clone(self.beacon()));
         let _receiving = AbortOnDropHandle::new(self.runtime().spawn(async move {
@@ -104,19 +104,19 @@ impl Network for Transport {
                 }
             }
         }));
-        let stream = Joiner { pieces, piece: Bytes::new() };
+        let stream = ChunkReader { pieces, piece: Bytes::new() };
         Ok(spawn_blocking(move || import(&into, stream)).await?)
     }
 }
 
 impl Transport {
-    async fn request_store(&self, url: &str, fetch: Vec<u8>) -> io::Result<Input> {
+    async fn request_store(&self, url: &str, fetch: Vec<u8>) -> io::Result<BodyReader> {
         let (client, url) = (self.client(), url.to_owned());
         let asking = self.runtime().spawn(async move {
             let head = request(Method::POST);
             let response = client.send(&url, STORE_PATH, head, fetch.into(), SILENCE_MAX).await?;
             let status = response.status();
-            let mut input = Input::new(response.into_body(), SILENCE_MAX);
+            let mut input = BodyReader::new(response.into_body(), SILENCE_MAX);
             if status == StatusCode::OK {
                 return Ok(input);
             }

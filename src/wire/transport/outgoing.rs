@@ -1,4 +1,4 @@
-//! [`Outgoing`]: the messages to another member, as the body of a response. The response
+//! [`OutgoingStream`]: the messages to another member, as the body of a response. The response
 //! ends when the connection does.
 
 use std::convert::Infallible;
@@ -13,48 +13,48 @@ use prometheus::IntCounter;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::codec::{Channel, Encoder};
-use super::local::Local;
-use super::queue::Taker;
-use super::stock::has_own_entries;
+use super::local::LocalMember;
+use super::queue::QueueConsumer;
+use super::stock::has_kat_entries;
 use kat_proto::ids::MemberId;
 
 /// How long a peer may send nothing before the connection counts as dead, as in etcd.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The target size, in bytes, of one chunk of the response body; a larger message exceeds it.
 /// Several chunks are written with one system call.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The HTTP response body that streams raft messages to a peer on one connection.
-pub(super) struct Outgoing {
-    local: Arc<Local>,
+pub(super) struct OutgoingStream {
+    local: Arc<LocalMember>,
     to: MemberId,
     /// Whether stock etcd has opened the connection.
     is_stock: bool,
-    messages: Taker,
+    messages: QueueConsumer,
     encoder: Encoder,
     heartbeats: Interval,
     sent_bytes: IntCounter,
 }
 
-impl Outgoing {
+impl OutgoingStream {
     /// Creates a body that streams the messages of a queue. Must be called inside a tokio runtime.
     pub(super) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalMember>,
         to: MemberId,
         channel: Channel,
         is_stock: bool,
-        messages: Taker,
-    ) -> Outgoing {
-        let mut heartbeats = interval(SILENCE_MAX / 3);
+        messages: QueueConsumer,
+    ) -> OutgoingStream {
+        let mut heartbeats = interval(PEER_IDLE_TIMEOUT / 3);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let sent_bytes = local.metrics.sent_bytes.with_label_values(&[to.to_string()]);
         let encoder = Encoder::new(channel);
-        Outgoing { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
+        OutgoingStream { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
     }
 }
 
-impl Body for Outgoing {
+impl Body for OutgoingStream {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -63,9 +63,9 @@ impl Body for Outgoing {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut piece = BytesMut::new();
-        match self.messages.poll_take(cx, PIECE_BYTES) {
+        match self.messages.poll_take(cx, CHUNK_BYTES) {
             Poll::Ready(Some(messages))
-                if self.is_stock && messages.iter().any(has_own_entries) =>
+                if self.is_stock && messages.iter().any(has_kat_entries) =>
             {
                 return Poll::Ready(None);
             }
@@ -83,8 +83,8 @@ impl Body for Outgoing {
     }
 }
 
-impl Drop for Outgoing {
+impl Drop for OutgoingStream {
     fn drop(&mut self) {
-        self.local.lost(self.to);
+        self.local.report_lost_messages(self.to);
     }
 }

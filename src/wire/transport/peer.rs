@@ -9,14 +9,14 @@ use tokio_util::task::TaskTracker;
 use super::activity::Activity;
 use super::codec::Channel;
 use super::incoming::{self, Sender};
-use super::known::Known;
-use super::local::Local;
-use super::outgoing::Outgoing;
+use super::known::PeerRecord;
+use super::local::LocalMember;
+use super::outgoing::OutgoingStream;
 use super::posts;
 use super::probe::probe;
-use super::queue::{Limits, Queue, Refused};
+use super::queue::{Limits, PushError, Queue};
 use super::snapshot::send;
-use super::urls::Urls;
+use super::urls::PeerUrls;
 use kat_core::budget;
 use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
@@ -32,17 +32,17 @@ const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Another member of the cluster: its URLs, its send queues and its connection tasks.
 pub(super) struct Peer {
     id: MemberId,
-    pub(super) urls: Arc<Urls>,
-    local: Arc<Local>,
+    pub(super) urls: Arc<PeerUrls>,
+    local: Arc<LocalMember>,
     pub(super) activity: Arc<Activity>,
-    pub(super) known: Arc<Known>,
+    pub(super) known: Arc<PeerRecord>,
     messages: Arc<Queue>,
     appends: Arc<Queue>,
     posts: Arc<Queue>,
     /// The tasks that send snapshots to this peer.
     pub(super) uploads: TaskTracker,
-    newest_upload: send::Newest,
-    upload_pace: send::Pace,
+    newest_upload: send::NewestUpload,
+    upload_pace: send::UploadBackoff,
     stop: CancellationToken,
 }
 
@@ -70,7 +70,12 @@ impl Tasks {
 
 impl Peer {
     /// Starts to connect to a member.
-    pub(super) fn start(id: MemberId, urls: &[String], local: &Arc<Local>, tasks: &Tasks) -> Peer {
+    pub(super) fn start(
+        id: MemberId,
+        urls: &[String],
+        local: &Arc<LocalMember>,
+        tasks: &Tasks,
+    ) -> Peer {
         let tasks = tasks.child();
         let peer = Peer {
             id,
@@ -82,8 +87,8 @@ impl Peer {
             appends: Queue::new(Limits::of_bytes(budget::scaled_queue(APPEND_BYTES_MAX))),
             posts: posts::queue(),
             uploads: TaskTracker::new(),
-            newest_upload: send::Newest::default(),
-            upload_pace: send::Pace::default(),
+            newest_upload: send::NewestUpload::default(),
+            upload_pace: send::UploadBackoff::default(),
             stop: tasks.stop.clone(),
         };
         peer.urls.update(urls);
@@ -108,15 +113,15 @@ impl Peer {
         for queue in streams.into_iter().flatten() {
             match queue.push(message) {
                 Ok(()) => return true,
-                Err(Refused::Full) => return false,
-                Err(Refused::NoConnection(back)) => message = *back,
+                Err(PushError::Full) => return false,
+                Err(PushError::NoConnection(back)) => message = *back,
             }
         }
         false
     }
 
     /// Whether the peer has opened its message stream to this member.
-    pub(super) fn has_called(&self) -> bool {
+    pub(super) fn has_opened_stream(&self) -> bool {
         self.messages.is_connected()
     }
 
@@ -130,16 +135,16 @@ impl Peer {
 
     /// Returns the response body for a stream that the peer has opened. The peer's previous stream
     /// of this channel ends.
-    pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> Outgoing {
+    pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> OutgoingStream {
         self.activity.log_stream("writer", channel);
         let queue = match channel {
             Channel::Messages => {
-                self.activity.on_called();
+                self.activity.on_inbound_stream();
                 &self.messages
             }
             Channel::Appends => &self.appends,
         };
-        Outgoing::new(Arc::clone(&self.local), self.id, channel, is_stock, queue.connect())
+        OutgoingStream::new(Arc::clone(&self.local), self.id, channel, is_stock, queue.connect())
     }
 }
 

@@ -9,10 +9,10 @@ use futures::{StreamExt as _, stream};
 use http::StatusCode;
 use prost::Message as _;
 
-use super::local::Local;
-use super::outgoing::SILENCE_MAX;
-use super::queue::{Limits, Queue, Taker};
-use super::urls::Urls;
+use super::local::LocalMember;
+use super::outgoing::PEER_IDLE_TIMEOUT;
+use super::queue::{Limits, Queue, QueueConsumer};
+use super::urls::PeerUrls;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
@@ -25,29 +25,34 @@ pub(super) const REQUESTS_MAX: usize = 4;
 /// The most messages that may queue for POSTing, as in etcd. Each takes a round trip, so messages
 /// can arrive faster than they leave. A longer queue would then delay every message until its
 /// sender has given up, whereas raft recovers from a lost message with the next one.
-pub(super) const WAITING_MAX: usize = 64;
+pub(super) const QUEUED_MESSAGES_MAX: usize = 64;
 
 /// The most bytes of messages that may queue for POSTing to one peer.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 
 /// Creates an empty queue with the limits for POSTed messages.
 pub(super) fn queue() -> Arc<Queue> {
     Queue::new(Limits {
-        bytes: WAITING_BYTES_MAX,
-        messages: WAITING_MAX,
+        bytes: QUEUED_BYTES_MAX,
+        messages: QUEUED_MESSAGES_MAX,
         message_bytes: POST_BYTES_MAX,
     })
 }
 
 /// Sends the messages of a queue until it is closed. They may arrive in another order. A message
 /// is never sent twice: it may hold a proposal.
-pub(super) async fn send(local: Arc<Local>, to: MemberId, urls: Arc<Urls>, messages: Taker) {
+pub(super) async fn send(
+    local: Arc<LocalMember>,
+    to: MemberId,
+    urls: Arc<PeerUrls>,
+    messages: QueueConsumer,
+) {
     let (local, urls, messages) = (&local, &urls, &messages);
     let send_one = |message: Message| async move {
         let Err(error) = post(local, to, urls, &message).await else { return };
         // Otherwise a peer that comes back would get proposals whose callers gave up a minute ago.
         messages.clear();
-        local.lost(to);
+        local.report_lost_messages(to);
         tracing::debug!("peer-id" = to.to_string(), %error, "lost a message");
         if !local.replica.reader().members().iter().any(|member| member.id == to.0) {
             local.unanswered.add(to, &error);
@@ -57,12 +62,20 @@ pub(super) async fn send(local: Arc<Local>, to: MemberId, urls: Arc<Urls>, messa
     waiting.for_each_concurrent(REQUESTS_MAX, send_one).await;
 }
 
-async fn post(local: &Local, to: MemberId, urls: &Urls, message: &Message) -> io::Result<()> {
+async fn post(
+    local: &LocalMember,
+    to: MemberId,
+    urls: &PeerUrls,
+    message: &Message,
+) -> io::Result<()> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let body = message.encode_to_vec();
     let bytes = body.len() as u64;
     let request = local.post("application/protobuf");
-    let answer = local.client.ask(&url, "/raft", request, Body::from(body), SILENCE_MAX).await;
+    let answer = local
+        .client
+        .exchange_short(&url, "/raft", request, Body::from(body), PEER_IDLE_TIMEOUT)
+        .await;
     let answer = answer.inspect_err(|_why| urls.failed(&url))?;
     if answer.status == StatusCode::NO_CONTENT {
         local.metrics.sent_bytes.with_label_values(&[to.to_string()]).inc_by(bytes);

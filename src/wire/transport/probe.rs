@@ -9,16 +9,16 @@ use http::{Method, StatusCode};
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::local::Local;
-use super::outgoing::SILENCE_MAX;
-use super::urls::Urls;
+use super::local::LocalMember;
+use super::outgoing::PEER_IDLE_TIMEOUT;
+use super::urls::PeerUrls;
 use kat_proto::ids::MemberId;
 
 /// The interval between probes of a peer, as in etcd.
 const PROBE_EVERY: Duration = Duration::from_secs(4);
 
 /// A probe slower than this is repeated on the open connection, to exclude the handshakes' time.
-const NEAR: Duration = Duration::from_millis(5);
+const REPROBE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
 /// The clock drift above which a warning is logged, as in etcd. Certificates, and comparing the log
 /// output of members, need clocks that agree; raft does not.
@@ -40,14 +40,14 @@ struct Health {
 }
 
 /// Probes a peer periodically, records the round-trip time, and warns about clock drift.
-pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) {
+pub(super) async fn probe(local: Arc<LocalMember>, member: MemberId, urls: Arc<PeerUrls>) {
     let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
     let (mut was_apart, mut smoothed) = (false, Duration::ZERO);
     loop {
         let probed = probe_once(&local, &urls).await;
         let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
-        if shortest > Some(NEAR)
+        if shortest > Some(REPROBE_ROUND_TRIP_MIN)
             && let Ok((again, _)) = probe_once(&local, &urls).await
         {
             shortest = shortest.min(Some(again));
@@ -79,11 +79,17 @@ pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) 
 }
 
 /// Probes a peer once, and returns the round-trip time and the clock drift.
-async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duration)> {
+async fn probe_once(local: &LocalMember, urls: &PeerUrls) -> io::Result<(Duration, Duration)> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let begin = Instant::now();
     let request = local.request(Method::GET);
-    let answer = local.client.ask(&url, "/raft/probing", request, Body::empty(), SILENCE_MAX);
+    let answer = local.client.exchange_short(
+        &url,
+        "/raft/probing",
+        request,
+        Body::empty(),
+        PEER_IDLE_TIMEOUT,
+    );
     let answer = answer.await?;
     let round_trip = begin.elapsed();
     let health: Health = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;

@@ -14,21 +14,21 @@ use futures::stream::FuturesUnordered;
 use http::request::Builder;
 use http::{HeaderMap, HeaderName, StatusCode};
 
-use super::identity::{member_id, text};
-use super::refused::Refused;
+use super::identity::{header_text, member_id};
+use super::refused::PeerError;
 use super::transport::Transport;
 use kat_upkeep::hash_of_secret;
 
 /// The route with the hash of a member's secret.
-pub(super) const PROOF: &str = "/kat/proof";
+pub(super) const PROOF_PATH: &str = "/kat/proof";
 /// The header with the sender's member ID and its secret, separated by a space.
-const SECRET: HeaderName = HeaderName::from_static("x-kat-secret");
+const SECRET_HEADER: HeaderName = HeaderName::from_static("x-kat-secret");
 /// The timeout for fetching the hash of the sender's secret from the sender's peer URL.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 
-/// Serves [`PROOF`].
+/// Serves [`PROOF_PATH`].
 pub(super) async fn serve(State(transport): State<Transport>) -> String {
-    hash_of_secret(&transport.beacon().secret(PROOF))
+    hash_of_secret(&transport.beacon().secret(PROOF_PATH))
 }
 
 /// Middleware that rejects a request unless it proves that it comes from a listed member.
@@ -36,32 +36,33 @@ pub(super) async fn require(
     State(transport): State<Transport>,
     request: Request,
     next: Next,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     transport.attached()?;
     let headers = request.headers().clone();
     if transport.is_from_member(&headers).await {
         return Ok(next.run(request).await);
     }
-    let why = match headers.contains_key(SECRET) {
+    let why = match headers.contains_key(SECRET_HEADER) {
         true => "it cannot confirm the caller as a member at the caller's peer URL",
         false => {
             "it cannot confirm the caller as a member; if that runs 0.3.0 or older, upgrade it"
         }
     };
-    Err(Refused::new(StatusCode::FORBIDDEN, why))
+    Err(PeerError::new(StatusCode::FORBIDDEN, why))
 }
 
 impl Transport {
     /// Adds this member's secret to a request. The request must go to a URL in the member list.
     pub(super) fn prove(&self, request: Builder) -> Builder {
         let Ok(local) = self.attached() else { return request };
-        request.header(SECRET, format!("{} {}", local.id(), self.beacon().secret(PROOF)))
+        request
+            .header(SECRET_HEADER, format!("{} {}", local.id(), self.beacon().secret(PROOF_PATH)))
     }
 
     /// Returns whether a request with these headers comes from a member in the list.
     #[doc(hidden)]
     pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
-        let claim = text(headers, &SECRET).and_then(|claim| claim.split_once(' '));
+        let claim = header_text(headers, &SECRET_HEADER).and_then(|claim| claim.split_once(' '));
         let claim = claim.and_then(|(id, secret)| Some((member_id(id)?, hash_of_secret(secret))));
         let Some((member, hash)) = claim else { return false };
         let Ok(urls) = self.urls(member) else { return false };
@@ -69,7 +70,7 @@ impl Transport {
         if confirmed.lock().get(&member) == Some(&hash) {
             return true;
         }
-        let asked = urls.iter().map(|url| self.survey(url, PROOF, CONFIRM_WITHIN));
+        let asked = urls.iter().map(|url| self.get_at_url(url, PROOF_PATH, CONFIRM_WITHIN));
         let mut asked: FuturesUnordered<_> = asked.collect();
         while let Some(answer) = asked.next().await {
             if answer.is_ok_and(|answer| answer.body == hash) {

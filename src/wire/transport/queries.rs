@@ -25,7 +25,7 @@ use kat_proto::ids::MemberId;
 pub(super) const ARGUMENTS_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of concurrent queries. Further ones are rejected instead of queued, because
 /// queries may wait for one another.
-const RUNNING_MAX: usize = 256;
+const RUNNING_QUERIES_MAX: usize = 256;
 
 type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
 
@@ -39,7 +39,7 @@ pub struct Queries {
 
 impl Queries {
     pub(super) fn new() -> Queries {
-        let running = Semaphore::new(RUNNING_MAX);
+        let running = Semaphore::new(RUNNING_QUERIES_MAX);
         Queries { handlers: RwLock::default(), running, confirmed: Mutex::default() }
     }
 

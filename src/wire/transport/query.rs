@@ -15,32 +15,32 @@ use tonic::{Code, Status};
 
 use super::identity;
 use super::queries::{ARGUMENTS_BYTES_MAX, encode};
-use super::raft_routes::read;
-use super::refused::Refused;
+use super::raft_routes::read_body;
+use super::refused::PeerError;
 use super::transport::Transport;
-use crate::net::client::LONG_BYTES_MAX;
+use crate::net::client::LONG_RESPONSE_BYTES_MAX;
 use crate::net::respond::{JSON, respond};
 use kat_proto::ids::MemberId;
-use kat_upkeep::Unanswered;
+use kat_upkeep::QueryError;
 
 /// The route on which a member answers the queries of other members.
 pub(super) const QUERY: &str = "/kat/query/{name}";
 
 /// One member's answer to a query that was sent to all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered<A> {
+pub struct MemberAnswer<A> {
     /// The id of the member, in hexadecimal.
     pub member: String,
     /// The member's name; empty if the member has never started.
     pub name: String,
     /// The member's answer, or the reason why there is none.
-    pub answer: Result<A, Unanswered>,
+    pub answer: Result<A, QueryError>,
 }
 
-pub(super) fn unanswered(why: &Status) -> Unanswered {
+pub(super) fn unanswered(why: &Status) -> QueryError {
     match why.code() {
-        Code::Unimplemented => Unanswered::Unsupported,
-        _ => Unanswered::Failed(why.message().to_owned()),
+        Code::Unimplemented => QueryError::Unsupported,
+        _ => QueryError::Failed(why.message().to_owned()),
     }
 }
 
@@ -73,13 +73,13 @@ impl Transport {
         name: &str,
         arguments: &Q,
         limit: Duration,
-    ) -> Vec<Answered<A>> {
+    ) -> Vec<MemberAnswer<A>> {
         let local = self.attached().ok();
         let mut members = local.map(|it| it.replica.reader().members()).unwrap_or_default();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let asked = members.iter().map(|it| self.query(MemberId(it.id), name, arguments, limit));
         let answers = join_all(asked.collect::<Vec<_>>()).await;
-        let answered = members.into_iter().zip(answers).map(|(member, answer)| Answered {
+        let answered = members.into_iter().zip(answers).map(|(member, answer)| MemberAnswer {
             member: MemberId(member.id).to_string(),
             name: member.name,
             answer: answer.map_err(|why| unanswered(&why)),
@@ -94,7 +94,7 @@ impl Transport {
         arguments: Vec<u8>,
         limit: Duration,
     ) -> Result<Bytes, Status> {
-        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         if to == local.id() {
             return self.queries().answer(name, &arguments).await;
         }
@@ -108,7 +108,7 @@ impl Transport {
             (QUERY.replace("{name}", name), Err("it has no peer URL".to_owned()));
         for url in urls {
             let request = (self.prove(local.post(JSON)), Body::from(arguments.clone()));
-            let asked = self.exchange(&url, &path, request, limit, LONG_BYTES_MAX).await;
+            let asked = self.exchange(&url, &path, request, limit, LONG_RESPONSE_BYTES_MAX).await;
             answer = asked.map_err(|why| format!("{url} does not answer: {why}"));
             if answer.is_ok() {
                 break;
@@ -116,10 +116,10 @@ impl Transport {
         }
         let answer = answer.map_err(Status::unavailable)?;
         match answer.status {
-            StatusCode::OK if identity::author(&answer.headers) == Some(to) => Ok(answer.body),
+            StatusCode::OK if identity::sender_id(&answer.headers) == Some(to) => Ok(answer.body),
             StatusCode::OK => Err(Status::unavailable("another member has its address")),
             StatusCode::NOT_FOUND => {
-                Err(Status::unimplemented(Unanswered::Unsupported.to_string()))
+                Err(Status::unimplemented(QueryError::Unsupported.to_string()))
             }
             StatusCode::UNPROCESSABLE_ENTITY => {
                 let error = serde_json::from_slice::<(i32, String)>(&answer.body);
@@ -136,8 +136,8 @@ pub(super) async fn serve(
     State(transport): State<Transport>,
     Path(name): Path<String>,
     request: Request,
-) -> Result<Response, Refused> {
-    let arguments = read(request.into_body(), ARGUMENTS_BYTES_MAX).await?;
+) -> Result<Response, PeerError> {
+    let arguments = read_body(request.into_body(), ARGUMENTS_BYTES_MAX).await?;
     Ok(match transport.queries().answer(&name, &arguments).await {
         Ok(answer) => respond(StatusCode::OK, JSON, answer),
         Err(why) => {

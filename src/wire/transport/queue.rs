@@ -14,7 +14,7 @@ use prost::Message as _;
 use kat_proto::kat::peer::Message;
 
 /// The memory overhead of a queued message, in bytes, besides its encoded size.
-const MESSAGE_BYTES: usize = 256;
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 /// The size limits of a message queue.
 pub(super) struct Limits {
@@ -52,7 +52,7 @@ struct State {
 
 /// The reason why a queue rejects a message.
 #[derive(Debug, PartialEq)]
-pub(super) enum Refused {
+pub(super) enum PushError {
     /// The queue has no connection. The message is returned to the caller.
     NoConnection(Box<Message>),
     /// The message is too large, or the queue is full.
@@ -61,7 +61,7 @@ pub(super) enum Refused {
 
 /// A connection's handle for consuming a queue's messages. It is valid until it is dropped or a
 /// newer connection replaces it.
-pub(super) struct Taker {
+pub(super) struct QueueConsumer {
     queue: Arc<Queue>,
     number: u64,
 }
@@ -73,18 +73,18 @@ impl Queue {
     }
 
     /// Adds a message.
-    pub(super) fn push(&self, message: Message) -> Result<(), Refused> {
+    pub(super) fn push(&self, message: Message) -> Result<(), PushError> {
         let bytes = message.encoded_len();
         let mut state = self.state.lock();
         if state.taker.is_none() {
-            return Err(Refused::NoConnection(Box::new(message)));
+            return Err(PushError::NoConnection(Box::new(message)));
         }
         let is_full =
             state.bytes > self.limits.bytes || state.messages.len() >= self.limits.messages;
         if is_full || bytes > self.limits.message_bytes {
-            return Err(Refused::Full);
+            return Err(PushError::Full);
         }
-        let bytes = bytes + MESSAGE_BYTES;
+        let bytes = bytes + MESSAGE_OVERHEAD_BYTES;
         state.bytes += bytes;
         state.messages.push_back((message, bytes));
         let waker = state.waker.take();
@@ -96,7 +96,7 @@ impl Queue {
     }
 
     /// Makes a new connection the queue's consumer, in place of the previous connection.
-    pub(super) fn connect(self: &Arc<Queue>) -> Taker {
+    pub(super) fn connect(self: &Arc<Queue>) -> QueueConsumer {
         let mut state = self.state.lock();
         state.connections += 1;
         let number = state.connections;
@@ -106,7 +106,7 @@ impl Queue {
         if let Some(before) = before {
             before.wake();
         }
-        Taker { queue: Arc::clone(self), number }
+        QueueConsumer { queue: Arc::clone(self), number }
     }
 
     /// Whether a connection consumes the queue.
@@ -134,7 +134,7 @@ impl Queue {
     }
 }
 
-impl Taker {
+impl QueueConsumer {
     /// Removes and returns queued messages until their size reaches `bytes`. `None` means that this
     /// connection was closed or replaced.
     pub(super) fn poll_take(
@@ -171,7 +171,7 @@ impl Taker {
     }
 }
 
-impl Drop for Taker {
+impl Drop for QueueConsumer {
     fn drop(&mut self) {
         self.clear();
         let mut state = self.queue.state.lock();

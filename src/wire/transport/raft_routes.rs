@@ -11,14 +11,14 @@ use http::{HeaderMap, Method, StatusCode};
 use hyper::body::Body as _;
 use prost::Message as _;
 
-use super::codec::{Channel, ENTRY_BYTES};
+use super::codec::{Channel, ENTRY_OVERHEAD_BYTES};
 use super::history;
 use super::identity;
-use super::local::{Local, REMOVED};
+use super::local::{LocalMember, REMOVED};
 use super::posts::POST_BYTES_MAX;
-use super::refused::{Refused, UNKNOWN_SENDER};
+use super::refused::{PeerError, UNKNOWN_SENDER};
 use super::stock;
-use super::transport::{Transport, UNKNOWN};
+use super::transport::{Transport, UNKNOWN_LABEL};
 use crate::net::respond::{JSON, respond};
 use kat_core::replica::held_by_sender;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
@@ -30,7 +30,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// POSTed messages up to this size, in bytes, bypass the concurrency limit, so that votes never
 /// wait for large messages or slow senders.
-const SMALL_BYTES_MAX: u64 = 64 << 10;
+const SMALL_MESSAGE_BYTES_MAX: u64 = 64 << 10;
 
 /// The most entries in a POSTed message. An append has at most a megabyte, with eight bytes or more
 /// per entry, but a non-member could send millions of empty entries.
@@ -44,13 +44,14 @@ pub(super) async fn admit(
 ) -> Response {
     let Ok(local) = transport.attached() else { return next.run(request).await };
     let headers = request.headers().clone();
-    let theirs = identity::text(&headers, &identity::CLUSTER).and_then(identity::member_id);
+    let theirs =
+        identity::header_text(&headers, &identity::CLUSTER_ID_HEADER).and_then(identity::member_id);
     let (cluster, history) = (theirs.map(|id| ClusterId(id.0)), history::parse(&headers));
     if let Some((id, urls)) = identity::sender(&headers)
         && is_old(&transport, &local.replica, Sender { id, urls, cluster, history }).await
     {
         transport.stop().await;
-        return Refused::new(StatusCode::SERVICE_UNAVAILABLE, "not ready").into_response();
+        return PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "not ready").into_response();
     }
     let is_stock = local.is_stock(&headers);
     let checked = match identity::check(&headers, local.replica.identity().cluster) {
@@ -60,25 +61,25 @@ pub(super) async fn admit(
         refused => refused,
     };
     if let Err(why) = checked {
-        let refused = Refused::new(StatusCode::PRECONDITION_FAILED, why);
+        let refused = PeerError::new(StatusCode::PRECONDITION_FAILED, why);
         local.refusals.add(&refused, &headers);
         let mut response = refused.into_response();
         if let Some(ClusterId(id)) = cluster.filter(|id| local.replica.was_cluster(*id)) {
-            response.headers_mut().insert(identity::RECOVERED, identity::hex(id));
+            response.headers_mut().insert(identity::RECOVERED_FROM_HEADER, identity::hex(id));
         }
         return response;
     }
     // Stock etcd does not name its process.
-    if !is_stock && let Err(why) = transport.recognise(&local, &headers).await {
+    if !is_stock && let Err(why) = transport.check_process(&local, &headers).await {
         let told = format!("{}; {}", why.reason(), why.fix());
-        local.exclusions.add(&Refused(StatusCode::CONFLICT, told.into()), &headers);
-        return Refused::new(StatusCode::CONFLICT, why.reason()).into_response();
+        local.exclusions.add(&PeerError(StatusCode::CONFLICT, told.into()), &headers);
+        return PeerError::new(StatusCode::CONFLICT, why.reason()).into_response();
     }
-    transport.learn(&headers);
+    transport.add_unlisted_sender(&headers);
     let mut response = next.run(request).await;
     // Stock etcd treats any 403 as its removal from the cluster, and exits.
     if is_stock && response.status() == StatusCode::FORBIDDEN {
-        let sender = identity::author(&headers);
+        let sender = identity::sender_id(&headers);
         if !sender.is_some_and(|sender| local.replica.reader().was_removed(sender)) {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
@@ -90,37 +91,38 @@ pub(super) async fn admit(
 pub(super) async fn message(
     State(transport): State<Transport>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     let local = transport.attached()?;
     let (head, body) = request.into_parts();
     let received = async {
-        let is_small = body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let is_small =
+            body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_MESSAGE_BYTES_MAX);
         let place = async { if is_small { None } else { Some(local.bodies.acquire().await) } };
         let _place = tokio::time::timeout(BODY_TIMEOUT, place).await.map_err(|_elapsed| {
-            Refused::new(StatusCode::SERVICE_UNAVAILABLE, "too many messages at once")
+            PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "too many messages at once")
         })?;
-        let bytes = read(body, POST_BYTES_MAX).await?;
+        let bytes = read_body(body, POST_BYTES_MAX).await?;
         let size = bytes.len();
         let message = Message::decode(bytes);
         let mut message =
-            message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
+            message.map_err(|_why| PeerError::bad("error unmarshalling raft message"))?;
         // etcd 3.5 puts an empty snapshot into every message.
         let is_empty = |it: &Snapshot| it.metadata.as_ref().is_some_and(|place| place.index == 0);
         message.snapshot.take_if(|it| local.is_stock(&head.headers) && is_empty(it));
         if message.entries.len() > ENTRIES_MAX || message.snapshot.is_some() {
-            return Err(Refused::bad("the message has too many entries, or a snapshot"));
+            return Err(PeerError::bad("the message has too many entries, or a snapshot"));
         }
-        check_place(&local, &message)?;
+        check_log_position(&local, &message)?;
         Ok((message, size))
     };
     let (message, bytes) = received.await.inspect_err(|refused| {
         local.refusals.add(refused, &head.headers);
-        local.metrics.received_failures.with_label_values(&[UNKNOWN]).inc();
+        local.metrics.received_failures.with_label_values(&[UNKNOWN_LABEL]).inc();
     })?;
-    let name = transport.name(MemberId(message.from));
+    let name = transport.metric_label(MemberId(message.from));
     local.metrics.received_bytes.with_label_values(&[name]).inc_by(bytes as u64);
-    transport.heard_posted(&local, &head.headers, &message);
-    let weight = bytes as u64 + ENTRY_BYTES * message.entries.len() as u64;
+    transport.record_posted_promise(&local, &head.headers, &message);
+    let weight = bytes as u64 + ENTRY_OVERHEAD_BYTES * message.entries.len() as u64;
     Ok(match local.receive(message, usize::try_from(weight).unwrap_or(usize::MAX)).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(why) => {
@@ -132,13 +134,13 @@ pub(super) async fn message(
 /// Rejects a POSTed message that commits or acknowledges entries which the log lacks. On a stream
 /// that this member has opened, such a message means that the disk has lost entries, and the
 /// process exits. A POSTed message, however, may come from a non-member.
-fn check_place(local: &Local, message: &Message) -> Result<(), Refused> {
+fn check_log_position(local: &LocalMember, message: &Message) -> Result<(), PeerError> {
     let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
     if is_heartbeat && LogIndex(message.commit) > local.replica.status().last {
-        return Err(Refused::bad("the heartbeat commits entries that this member does not have"));
+        return Err(PeerError::bad("the heartbeat commits entries that this member does not have"));
     }
     if LogIndex(held_by_sender(message)) > local.replica.status().last {
-        return Err(Refused::bad(
+        return Err(PeerError::bad(
             "the message acknowledges entries that this member does not have",
         ));
     }
@@ -146,10 +148,10 @@ fn check_place(local: &Local, message: &Message) -> Result<(), Refused> {
 }
 
 /// Reads a request body of at most `bytes_max` bytes, within `BODY_TIMEOUT`.
-pub(super) async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Refused> {
+pub(super) async fn read_body(body: Body, bytes_max: usize) -> Result<Bytes, PeerError> {
     let bytes = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, bytes_max)).await;
-    let bytes = bytes.map_err(|_elapsed| Refused::bad("error reading body"))?;
-    bytes.map_err(|_why| Refused::bad("error reading body"))
+    let bytes = bytes.map_err(|_elapsed| PeerError::bad("error reading body"))?;
+    bytes.map_err(|_why| PeerError::bad("error reading body"))
 }
 
 /// Serves `/raft/stream`: streams raft messages to the requesting peer until the connection ends.
@@ -158,9 +160,9 @@ pub(super) async fn stream(
     Path((channel, from)): Path<(String, String)>,
     method: Method,
     headers: HeaderMap,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     if method != Method::GET {
-        return Err(Refused::new(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
+        return Err(PeerError::new(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
     }
     let local = transport.attached()?;
     let connect = || {
@@ -169,11 +171,12 @@ pub(super) async fn stream(
         let channel = channel.ok_or_else(|| not_found("invalid path"))?;
         let from = identity::member_id(&from).ok_or_else(|| not_found("invalid from"))?;
         if local.replica.reader().was_removed(from) {
-            return Err(Refused::new(StatusCode::GONE, REMOVED));
+            return Err(PeerError::new(StatusCode::GONE, REMOVED));
         }
-        let to = identity::text(&headers, &identity::TO).and_then(identity::member_id);
+        let to =
+            identity::header_text(&headers, &identity::TO_HEADER).and_then(identity::member_id);
         if to != Some(local.id()) {
-            return Err(Refused::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_MEMBER));
+            return Err(PeerError::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_MEMBER));
         }
         let is_stock = local.is_stock(&headers);
         transport.connect(from, channel, is_stock).ok_or_else(|| not_found(UNKNOWN_SENDER))
@@ -182,6 +185,6 @@ pub(super) async fn stream(
     Ok(Response::new(Body::new(messages)))
 }
 
-fn not_found(text: &'static str) -> Refused {
-    Refused::new(StatusCode::NOT_FOUND, text)
+fn not_found(text: &'static str) -> PeerError {
+    PeerError::new(StatusCode::NOT_FOUND, text)
 }

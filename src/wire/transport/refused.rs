@@ -1,5 +1,5 @@
-//! [`Refused`]: the error response to a malformed or unauthorized peer request. This file also has
-//! the rate-limited logs for such requests, and for messages that cannot be sent.
+//! [`PeerError`]: the error response to a malformed or unauthorized peer request. This file also
+//! has the rate-limited logs for such requests, and for messages that cannot be sent.
 
 use std::borrow::Cow;
 use std::io;
@@ -20,28 +20,28 @@ pub(crate) const UNDER_REPAIR: &str = "the member is being repaired";
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// How long requests from members missing from the member list are rejected without a warning.
-const UNKNOWN_MAX: Duration = Duration::from_secs(5);
+const UNKNOWN_SENDER_GRACE: Duration = Duration::from_secs(5);
 
 /// etcd's error text for a stream request from a member that is not in the member list.
 pub(super) const UNKNOWN_SENDER: &str = "error sender not found";
 
 /// An error response on the peer port: the HTTP status, and the text that other members expect.
 #[derive(Debug)]
-pub(super) struct Refused(pub(super) StatusCode, pub(super) Cow<'static, str>);
+pub(super) struct PeerError(pub(super) StatusCode, pub(super) Cow<'static, str>);
 
-impl Refused {
+impl PeerError {
     /// An error with a fixed text.
-    pub(super) fn new(status: StatusCode, text: &'static str) -> Refused {
-        Refused(status, Cow::Borrowed(text))
+    pub(super) fn new(status: StatusCode, text: &'static str) -> PeerError {
+        PeerError(status, Cow::Borrowed(text))
     }
 
     /// Creates a `400 Bad Request` response.
-    pub(super) fn bad(text: &'static str) -> Refused {
-        Refused::new(StatusCode::BAD_REQUEST, text)
+    pub(super) fn bad(text: &'static str) -> PeerError {
+        PeerError::new(StatusCode::BAD_REQUEST, text)
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for PeerError {
     fn into_response(self) -> Response {
         refuse(self.0, &self.1)
     }
@@ -61,14 +61,14 @@ struct State {
 
 impl RefusalLog {
     /// Logs a refused request, unless another one was logged just before.
-    pub(super) fn add(&self, refused: &Refused, headers: &HeaderMap) {
+    pub(super) fn add(&self, refused: &PeerError, headers: &HeaderMap) {
         let mut state = self.0.lock();
         // A new member connects before all other members know of it, and the other way round.
         if refused.1 == UNKNOWN_SENDER {
             let now = Instant::now();
             let ongoing = state.unknown.filter(|(_, last)| now < *last + LOG_EVERY);
             let (first, _) = *state.unknown.insert((ongoing.map_or(now, |it| it.0), now));
-            if now < first + UNKNOWN_MAX {
+            if now < first + UNKNOWN_SENDER_GRACE {
                 return;
             }
         }
@@ -79,17 +79,17 @@ impl RefusalLog {
         state.last = Some(Instant::now());
         let unlogged = std::mem::take(&mut state.unlogged);
         drop(state);
-        let header = |name| identity::text(headers, name).unwrap_or_default().to_owned();
+        let header = |name| identity::header_text(headers, name).unwrap_or_default().to_owned();
         let text = match &*refused.1 {
             // etcd's line, which the entry point of Bitnami's image waits for.
             identity::OTHER_MEMBER => "ignored streaming request; ID mismatch",
             _ => "refused a request on the peer port",
         };
         tracing::warn!(
-            "remote-peer-server-name" = header(&identity::FROM),
-            "remote-peer-server-version" = header(&identity::VERSION),
-            "remote-peer-kat-version" = header(&crate::net::version::KAT),
-            "remote-peer-cluster-id" = header(&identity::CLUSTER),
+            "remote-peer-server-name" = header(&identity::FROM_HEADER),
+            "remote-peer-server-version" = header(&identity::VERSION_HEADER),
+            "remote-peer-kat-version" = header(&crate::net::version::KAT_VERSION_HEADER),
+            "remote-peer-cluster-id" = header(&identity::CLUSTER_ID_HEADER),
             error = &*refused.1,
             unlogged,
             "{text}"

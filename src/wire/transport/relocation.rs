@@ -15,9 +15,9 @@ use futures::future::join_all;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 
-use super::identity::{CLUSTER, FROM, member_id, text};
+use super::identity::{CLUSTER_ID_HEADER, FROM_HEADER, header_text, member_id};
 use super::transport::Transport;
-use crate::net::client::{SHORT_BYTES_MAX, request};
+use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request};
 use crate::net::respond::JSON;
 use kat_proto::ids::MemberId;
 
@@ -50,7 +50,7 @@ impl Transport {
         let member = self.probe(url).await?;
         let head = request(Method::POST).header(CONTENT_TYPE, JSON);
         let answer = self
-            .exchange(url, path, (head, json.into()), CONTACT_TIMEOUT, SHORT_BYTES_MAX)
+            .exchange(url, path, (head, json.into()), CONTACT_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
             .await
             .ok();
         Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
@@ -84,10 +84,11 @@ impl Transport {
     async fn probe(&self, url: &str) -> io::Result<MemberId> {
         let local = self.attached().map_err(|_not_ready| io::Error::other("this member stops"))?;
         let probe = (request(Method::GET), Body::empty());
-        let answer =
-            self.exchange(url, "/raft/probing", probe, PROBE_TIMEOUT, SHORT_BYTES_MAX).await?;
-        let cluster = text(&answer.headers, &CLUSTER).and_then(member_id);
-        match cluster.zip(text(&answer.headers, &FROM).and_then(member_id)) {
+        let answer = self
+            .exchange(url, "/raft/probing", probe, PROBE_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
+            .await?;
+        let cluster = header_text(&answer.headers, &CLUSTER_ID_HEADER).and_then(member_id);
+        match cluster.zip(header_text(&answer.headers, &FROM_HEADER).and_then(member_id)) {
             Some((cluster, member)) if cluster.0 == local.replica.identity().cluster.0 => {
                 Ok(member)
             }

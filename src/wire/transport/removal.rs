@@ -6,15 +6,15 @@ use std::time::Duration;
 use axum::body::Body;
 use prost::Message as _;
 
-use super::outgoing::SILENCE_MAX;
+use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::transport::Transport;
 use kat_proto::kat::peer::Message;
 
 /// How often a member without a snapshot asks its peers whether it was removed.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const REMOVAL_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// The number of removal checks between two warnings that no raft leader has connected.
-const WARN_EVERY_ASKS: u64 = 6;
+const WARN_EVERY_CHECKS: u64 = 6;
 
 /// How often a member checks whether its history can still have a quorum.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -26,7 +26,8 @@ impl Transport {
     pub async fn diverged(&self) -> String {
         loop {
             let local = self.attached().ok();
-            let difference = local.and_then(|local| local.differing.outvote(&local.replica));
+            let difference =
+                local.and_then(|local| local.differing.describe_if_outvoted(&local.replica));
             // Sleep before returning too: the other members need time to see the difference.
             tokio::time::sleep(COMPARE_EVERY).await;
             if let Some(difference) = difference {
@@ -39,12 +40,12 @@ impl Transport {
     /// URLs whether it was removed. If so, [`Transport::excluded`] returns.
     pub async fn await_store(&self, urls: &[String]) {
         for round in 0_u64.. {
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(REMOVAL_CHECK_EVERY).await;
             let Ok(local) = self.attached() else { continue };
             if !local.replica.reader().members().is_empty() {
                 return;
             }
-            if round % WARN_EVERY_ASKS == 1 && local.replica.status().leader.is_none() {
+            if round % WARN_EVERY_CHECKS == 1 && local.replica.status().leader.is_none() {
                 let hint = "the other members must have a quorum, and resolve and reach the peer \
                             URL of this one: see their logs";
                 let text = "no raft leader has connected to this new member";
@@ -61,7 +62,8 @@ impl Transport {
         let message = Message { from: local.id().0, ..Message::default() }.encode_to_vec();
         for url in urls {
             let (request, body) = (local.post("application/protobuf"), Body::from(message.clone()));
-            match local.client.ask(url, "/raft", request, body, SILENCE_MAX).await {
+            match local.client.exchange_short(url, "/raft", request, body, PEER_IDLE_TIMEOUT).await
+            {
                 Ok(it) => local.check_refusal(url, it.status, &it.headers, &it.text()),
                 Err(why) => tracing::debug!(url, %why, "a member does not answer"),
             }

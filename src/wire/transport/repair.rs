@@ -12,22 +12,22 @@ use http::{HeaderMap, StatusCode};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::identity::{self, sender};
-use super::raft_routes::read;
-use super::refused::{Refused, UNDER_REPAIR};
-use super::snapshot::source::{Form, Reading, read_store};
+use super::raft_routes::read_body;
+use super::refused::{PeerError, UNDER_REPAIR};
+use super::snapshot::source::{StoreFormat, StoreStream, read_store};
 use super::transport::Transport;
 use crate::net::respond::refuse;
 use kat_core::replica::{Identity, Replica};
 use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
-use kat_upkeep::messages::{Fetch, Reply};
-use kat_upkeep::states::{self, Withheld};
+use kat_upkeep::messages::{FetchRequest, Reply};
+use kat_upkeep::states::{self, TransferRefusal};
 use kat_upkeep::{Beacon, replacement};
 
 pub(super) const STATE_PATH: &str = "/kat/repair";
 pub(super) const STORE_PATH: &str = "/kat/store";
-pub(super) const CLAIM: &str = "/kat/replacement";
-pub(super) const CLAIMANT: &str = "/kat/claimant";
+pub(super) const CLAIM_PATH: &str = "/kat/replacement";
+pub(super) const CLAIMANT_PATH: &str = "/kat/claimant";
 
 /// How long the sender keeps its log entries after a transfer, while the receiver opens the store.
 const HOLD_LOG_FOR: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ const CLAIM_BYTES_MAX: usize = 16 << 10;
 /// Returns the peer routes of a member that has stopped serving for a repair or replacement.
 pub fn closed_routes(beacon: Arc<Beacon>, identity: Option<Identity>) -> Router {
     type Own = State<Arc<Beacon>>;
-    let mut routes = Router::new().route(CLAIMANT, get(async |it: Own| Json(it.introduce())));
+    let mut routes = Router::new().route(CLAIMANT_PATH, get(async |it: Own| Json(it.introduce())));
     if let Some(identity) = identity {
         let announce = async move |beacon: Own| Json(beacon.announce_closed(identity));
         routes = routes.route(STATE_PATH, get(announce));
@@ -66,19 +66,22 @@ impl Transport {
 async fn serve_store(
     State((transport, replica)): Source,
     request: Request,
-) -> Result<Response, Refused> {
-    let body = read(request.into_body(), FETCH_BYTES_MAX).await?;
-    let fetch: Fetch = serde_json::from_slice(&body).map_err(|_why| Refused::bad("bad request"))?;
+) -> Result<Response, PeerError> {
+    let body = read_body(request.into_body(), FETCH_BYTES_MAX).await?;
+    let fetch: FetchRequest =
+        serde_json::from_slice(&body).map_err(|_why| PeerError::bad("bad request"))?;
     let member = MemberId(fetch.member);
     let urls = transport.urls(member).unwrap_or_default();
     let turn =
         states::admit(&transport, &replica, &fetch, &urls).await.map_err(|why| match why {
-            Withheld::Stranger => Refused(StatusCode::FORBIDDEN, why.to_string().into()),
-            Withheld::Unfit => Refused(StatusCode::SERVICE_UNAVAILABLE, why.to_string().into()),
+            TransferRefusal::Stranger => PeerError(StatusCode::FORBIDDEN, why.to_string().into()),
+            TransferRefusal::Unfit => {
+                PeerError(StatusCode::SERVICE_UNAVAILABLE, why.to_string().into())
+            }
         })?;
     let hold = replica.hold_log();
-    let Reading { pieces, thread } = read_store(&replica, Form::Rows)
-        .map_err(|why| Refused::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    let StoreStream { pieces, thread } = read_store(&replica, StoreFormat::Rows)
+        .map_err(|why| PeerError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let peer = member.to_string();
     tracing::info!(event = "store_sending", peer, "sending the store for a repair");
     tokio::spawn(boxed(async move {
@@ -90,17 +93,17 @@ async fn serve_store(
     Ok(Response::new(Body::from_stream(ReceiverStream::new(pieces))))
 }
 
-/// Serves [`CLAIM`].
+/// Serves [`CLAIM_PATH`].
 pub(super) async fn serve_claim(
     State(transport): State<Transport>,
     request: Request,
-) -> Result<Json<Reply>, Refused> {
+) -> Result<Json<Reply>, PeerError> {
     let replica = transport.attached()?.replica.clone();
     identity::check(request.headers(), replica.identity().cluster)
-        .map_err(|why| Refused::new(StatusCode::PRECONDITION_FAILED, why))?;
-    let body = read(request.into_body(), CLAIM_BYTES_MAX).await?;
+        .map_err(|why| PeerError::new(StatusCode::PRECONDITION_FAILED, why))?;
+    let body = read_body(request.into_body(), CLAIM_BYTES_MAX).await?;
     let asked = serde_json::from_slice(&body)
-        .map_err(|_why| Refused::bad("error unmarshalling request"))?;
+        .map_err(|_why| PeerError::bad("error unmarshalling request"))?;
     let leader = replica.status().leader.and_then(|id| transport.urls_of(id)?.used());
     Ok(Json(replacement::answer(&transport, &replica, asked, leader).await))
 }

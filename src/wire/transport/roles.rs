@@ -33,13 +33,13 @@ pub fn overwrites_role(version: &str) -> bool {
 }
 
 /// The member list as one stock etcd member (`owner`) reports it.
-struct StockList {
+struct StockMemberList {
     owner: MemberId,
     overwrites_role: bool,
     members: Vec<Member>,
 }
 
-impl StockList {
+impl StockMemberList {
     fn has_voter(&self, id: MemberId) -> bool {
         self.members.iter().any(|member| member.id == id.0 && !member.is_learner)
     }
@@ -96,7 +96,8 @@ impl Transport {
             return Ok(());
         }
         lists.retain(|list| list.has_voter(id));
-        if let Some(StockList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role) {
+        if let Some(StockMemberList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role)
+        {
             return Err(Status::failed_precondition(format!(
                 "kat: member {owner} runs stock etcd, lists learner {id} as a voter, and would \
                  reject its promotion: start kat on that member first, or replace the learner"
@@ -115,7 +116,7 @@ impl Transport {
         let is_leftover = |it: &&Member| {
             own.iter().all(|member| member.id != it.id) && !reader.was_removed(MemberId(it.id))
         };
-        for StockList { owner, members, .. } in &lists {
+        for StockMemberList { owner, members, .. } in &lists {
             let mut leftovers = members.iter().filter(is_leftover);
             if let Some(holder) =
                 leftovers.find(|it| it.peer_ur_ls.iter().any(|it| urls.contains(it)))
@@ -132,14 +133,14 @@ impl Transport {
 
     /// Fetches the member lists of the connected stock members. On return, this member has applied
     /// all changes that those lists include.
-    async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockList>, Status> {
+    async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockMemberList>, Status> {
         let ask = async |member: Member| {
             let owner = MemberId(member.id);
             self.active_since(owner).filter(|_| self.runs_stock(owner))?;
             let answer = timeout(ANSWER_WITHIN, self.members_and_program(&member.peer_ur_ls)).await;
             let (list, Program::Stock(version)) = answer.ok()?.ok()? else { return None };
             let overwrites_role = overwrites_role(&version);
-            Some(StockList { owner, overwrites_role, members: list.members })
+            Some(StockMemberList { owner, overwrites_role, members: list.members })
         };
         let lists = join_all(replica.reader().members().into_iter().map(ask)).await;
         let lists: Vec<_> = lists.into_iter().flatten().collect();

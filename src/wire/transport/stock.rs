@@ -10,7 +10,7 @@ use kat_core::store::stock::{Release, is_etcd_entry};
 use kat_proto::kat::peer::{EntryType, Message, MessageType};
 
 /// The oldest etcd release that can share a cluster with kat, and the first that is too new.
-const OLDEST: Release = Release([3, 5, 16]);
+const OLDEST_RELEASE: Release = Release([3, 5, 16]);
 const TOO_NEW: Release = Release([3, 8, 0]);
 
 /// The program that a member runs, kat or stock etcd, according to its `/version`.
@@ -40,8 +40,9 @@ impl Program {
 /// The version is unsupported. The message names the supported versions.
 pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
     let refusal = format!("etcd {version} is not supported beside kat");
-    let Some(release) = Release::parse(version).filter(|it| (OLDEST..TOO_NEW).contains(it)) else {
-        return Err(format!("{refusal}, only {OLDEST} to 3.7"));
+    let Some(release) = Release::parse(version).filter(|it| (OLDEST_RELEASE..TOO_NEW).contains(it))
+    else {
+        return Err(format!("{refusal}, only {OLDEST_RELEASE} to 3.7"));
     };
     // Older releases skip some auth checks, and kat would have to skip them too to agree.
     let first = release.first_with_all_auth_checks();
@@ -53,18 +54,18 @@ pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String
 
 /// Returns the release in a request or a response of a stock member.
 pub(super) fn release(headers: &HeaderMap) -> Option<Release> {
-    identity::text(headers, &identity::VERSION).and_then(Release::parse)
+    identity::header_text(headers, &identity::VERSION_HEADER).and_then(Release::parse)
 }
 
 /// Checks the version in a request or a response of a stock member. Authentication is not
 /// considered: enabling it must not split a running cluster.
 pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
-    let version = identity::text(headers, &identity::VERSION).unwrap_or_default();
+    let version = identity::header_text(headers, &identity::VERSION_HEADER).unwrap_or_default();
     check_stock_version(version, false).or(Err(OTHER_VERSION))
 }
 
 /// Whether a raft message has an entry in kat's format, which stock etcd cannot read.
-pub(super) fn has_own_entries(message: &Message) -> bool {
+pub(super) fn has_kat_entries(message: &Message) -> bool {
     matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose)
         && message.entries.iter().any(|entry| match entry.r#type() {
             EntryType::Normal => !entry.data.is_empty() && !is_etcd_entry(&entry.data),
@@ -108,7 +109,7 @@ mod tests {
                 ..Entry::default()
             };
             let (r#type, entries) = (MessageType::MsgAppend.into(), entries.iter().map(entry));
-            has_own_entries(&Message { r#type, entries: entries.collect(), ..Message::default() })
+            has_kat_entries(&Message { r#type, entries: entries.collect(), ..Message::default() })
         };
         let (empty, put) = ((EntryType::Normal, &b""[..]), (EntryType::Normal, &b"\x22\x00"[..]));
         assert!(!append(&[empty, put, (EntryType::ConfChange, b"\x08\x01")]));

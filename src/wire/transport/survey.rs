@@ -12,35 +12,39 @@ use http::request::Builder;
 use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::identity::{self, APPLIED, CLUSTER, FROM, member_id, text};
+use super::identity::{
+    self, APPLIED_INDEX_HEADER, CLUSTER_ID_HEADER, FROM_HEADER, header_text, member_id,
+};
 use super::refused::UNDER_REPAIR;
 use super::transport::Transport;
 use super::{history, members};
-use crate::net::client::{Answer, LONG_BYTES_MAX, request};
-use crate::net::version::KAT;
+use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request};
+use crate::net::version::KAT_VERSION_HEADER;
 use kat_core::replica::Identity;
 use kat_proto::ids::{ClusterId, LogIndex};
-use kat_upkeep::Responder;
+use kat_upkeep::PeerIdentity;
 
 /// Parses a `/members` response. The error is `ResourceBusy` if the member is starting, stopping or
 /// being repaired.
-pub(super) fn responder(Answer { status, headers, body }: &Answer) -> io::Result<Responder> {
+pub(super) fn responder(
+    BufferedResponse { status, headers, body }: &BufferedResponse,
+) -> io::Result<PeerIdentity> {
     if *status == StatusCode::SERVICE_UNAVAILABLE {
         let is_repaired = body.starts_with(UNDER_REPAIR.as_bytes());
         let text = if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
     }
-    let id = |name| text(headers, &name).and_then(member_id);
-    let Some(cluster) = id(CLUSTER) else {
+    let id = |name| header_text(headers, &name).and_then(member_id);
+    let Some(cluster) = id(CLUSTER_ID_HEADER) else {
         let text = format!("the server there is not a member ({status})");
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     };
-    let applied = text(headers, &APPLIED).and_then(|index| index.parse().ok());
-    Ok(Responder {
+    let applied = header_text(headers, &APPLIED_INDEX_HEADER).and_then(|index| index.parse().ok());
+    Ok(PeerIdentity {
         cluster: ClusterId(cluster.0),
-        member: id(FROM),
+        member: id(FROM_HEADER),
         applied: LogIndex(applied.unwrap_or_default()),
-        release: text(headers, &KAT).map(str::to_owned),
+        release: header_text(headers, &KAT_VERSION_HEADER).map(str::to_owned),
         history: history::parse(headers),
         members: if status.is_success() { members::decode(body)? } else { Vec::new() },
     })
@@ -51,12 +55,13 @@ impl Transport {
     /// member that is replacing itself is removed too, but keeps its certificate.
     #[doc(hidden)]
     pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
-        let head = request(Method::GET).header(FROM, identity::hex(own.member.0));
-        self.exchange(url, "/members", (head, Body::empty()), limit, LONG_BYTES_MAX)
+        let head = request(Method::GET).header(FROM_HEADER, identity::hex(own.member.0));
+        self.exchange(url, "/members", (head, Body::empty()), limit, LONG_RESPONSE_BYTES_MAX)
             .await
             .is_ok_and(|answer| {
                 answer.status == StatusCode::GONE
-                    && text(&answer.headers, &CLUSTER) == Some(&own.cluster.to_string())
+                    && header_text(&answer.headers, &CLUSTER_ID_HEADER)
+                        == Some(&own.cluster.to_string())
             })
     }
 
@@ -72,7 +77,7 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<Option<Bytes>> {
-        body_of(self.survey(url, path, limit).await?)
+        body_of(self.get_at_url(url, path, limit).await?)
     }
 
     /// Reads a route as `read_route` does, with this member's secret as proof of membership. The
@@ -88,17 +93,24 @@ impl Transport {
         limit: Duration,
     ) -> io::Result<Option<Bytes>> {
         let request = (self.prove(request(Method::GET)), Body::empty());
-        body_of(self.exchange(url, path, request, limit, LONG_BYTES_MAX).await?)
+        body_of(self.exchange(url, path, request, limit, LONG_RESPONSE_BYTES_MAX).await?)
     }
 
     /// Sends a `GET` request to a peer URL.
-    pub(super) async fn survey(
+    pub(super) async fn get_at_url(
         &self,
         url: &str,
         path: &str,
         limit: Duration,
-    ) -> io::Result<Answer> {
-        self.exchange(url, path, (request(Method::GET), Body::empty()), limit, LONG_BYTES_MAX).await
+    ) -> io::Result<BufferedResponse> {
+        self.exchange(
+            url,
+            path,
+            (request(Method::GET), Body::empty()),
+            limit,
+            LONG_RESPONSE_BYTES_MAX,
+        )
+        .await
     }
 
     /// Sends a request to a peer URL, and reads a response of at most `bytes_max` within `limit`.
@@ -109,7 +121,7 @@ impl Transport {
         request: (Builder, Body),
         limit: Duration,
         bytes_max: usize,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<BufferedResponse> {
         let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
         let asking = async move { client.exchange(&url, &path, request, limit, bytes_max).await };
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
@@ -117,7 +129,7 @@ impl Transport {
     }
 }
 
-fn body_of(answer: Answer) -> io::Result<Option<Bytes>> {
+fn body_of(answer: BufferedResponse) -> io::Result<Option<Bytes>> {
     match answer.status {
         StatusCode::OK => Ok(Some(answer.body)),
         StatusCode::NOT_FOUND => Ok(None),

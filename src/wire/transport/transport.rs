@@ -18,20 +18,20 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::codec::Channel;
-use super::history::Differing;
+use super::history::ConflictingHistories;
 use super::identity;
-use super::known::{self, Exclusion, Known};
-use super::local::Local;
+use super::known::{self, Exclusion, PeerRecord};
+use super::local::LocalMember;
 use super::metrics::Metrics;
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingStream;
 use super::peer::{Peer, Tasks};
 use super::posts;
 use super::queries::Queries;
 use super::queue::Queue;
-use super::refused::{FailureLog, RefusalLog, Refused};
-use super::snapshot::arrivals::Arrivals;
-use super::stock::has_own_entries;
-use super::urls::Urls;
+use super::refused::{FailureLog, PeerError, RefusalLog};
+use super::snapshot::arrivals::IncomingSnapshots;
+use super::stock::has_kat_entries;
+use super::urls::PeerUrls;
 use crate::net::client::Client;
 use crate::net::tls::ClientTls;
 use kat_core::refusals;
@@ -50,17 +50,17 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most senders outside the member list that this member responds to. A lagging member does not
 /// know the few members that have joined since.
-const CORRESPONDENTS_MAX: usize = 8;
+const UNLISTED_SENDERS_MAX: usize = 8;
 
 /// The most large POSTed raft messages that are read concurrently; further requests wait.
-const BODIES_MAX: usize = 16;
+const CONCURRENT_POSTS_MAX: usize = 16;
 
 /// The most concurrent checks of whether an unknown sender runs kat. Further senders are rejected,
 /// and retry.
-pub(super) const LOOKUPS_MAX: usize = 16;
+pub(super) const VERSION_CHECKS_MAX: usize = 16;
 
 /// The metric label for senders that are not in the member list.
-pub(super) const UNKNOWN: &str = "unknown";
+pub(super) const UNKNOWN_LABEL: &str = "unknown";
 
 /// The options of the peer transport's outgoing connections.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ struct Shared {
 }
 
 struct Members {
-    local: Arc<Local>,
+    local: Arc<LocalMember>,
     peers: BTreeMap<MemberId, Peer>,
     /// The send queues for members that have sent a request, but are not in the member list yet.
     correspondents: VecDeque<(MemberId, Arc<Queue>)>,
@@ -156,7 +156,7 @@ impl Transport {
     /// Attaches the replica, and keeps connections to the members in its member list from now on.
     pub fn attach(&self, replica: Replica) {
         let shared = &self.shared;
-        let local = Arc::new(Local {
+        let local = Arc::new(LocalMember {
             replica,
             number: getrandom::u64().expect("the system has random numbers"),
             client: Arc::clone(&shared.client),
@@ -167,11 +167,11 @@ impl Transport {
             unanswered: FailureLog::default(),
             refusals: RefusalLog::default(),
             exclusions: RefusalLog::default(),
-            differing: Differing::default(),
-            arrivals: Arrivals::new(),
-            bodies: Semaphore::new(BODIES_MAX),
+            differing: ConflictingHistories::default(),
+            arrivals: IncomingSnapshots::new(),
+            bodies: Semaphore::new(CONCURRENT_POSTS_MAX),
             hashes: Semaphore::new(1),
-            lookups: Semaphore::new(LOOKUPS_MAX),
+            lookups: Semaphore::new(VERSION_CHECKS_MAX),
         });
         let members = Members {
             local: Arc::clone(&local),
@@ -206,7 +206,7 @@ impl Transport {
         });
         local.relocated.lock().retain(|id, _| is_listed(*id));
         let is_named =
-            |name: &str| name == UNKNOWN || identity::member_id(name).is_some_and(is_listed);
+            |name: &str| name == UNKNOWN_LABEL || identity::member_id(name).is_some_and(is_listed);
         local.metrics.retain(&is_named);
         for member in list.iter().filter(|member| member.id != local.id().0) {
             let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
@@ -235,13 +235,13 @@ impl Transport {
     }
 
     /// Returns the ID, recorded state and URLs of a request's sender, if it is in the member list.
-    fn listed(&self, headers: &HeaderMap) -> Option<(MemberId, Arc<Known>, Arc<Urls>)> {
-        let id = identity::author(headers)?;
+    fn listed(&self, headers: &HeaderMap) -> Option<(MemberId, Arc<PeerRecord>, Arc<PeerUrls>)> {
+        let id = identity::sender_id(headers)?;
         self.with_peer(id, |peer| (id, Arc::clone(&peer.known), Arc::clone(&peer.urls)))
     }
 
     /// Whether the sender of a request runs kat, and not stock etcd.
-    pub(super) async fn runs_kat(&self, local: &Local, headers: &HeaderMap) -> bool {
+    pub(super) async fn runs_kat(&self, local: &LocalMember, headers: &HeaderMap) -> bool {
         if let Some((_, known, urls)) = self.listed(headers) {
             // A learner with an empty store does not know its own URLs.
             let url = urls.used().unwrap_or_default();
@@ -256,9 +256,9 @@ impl Transport {
     }
 
     /// Checks that a request from a listed member comes from that member's process, not a copy.
-    pub(super) async fn recognise(
+    pub(super) async fn check_process(
         &self,
-        local: &Local,
+        local: &LocalMember,
         headers: &HeaderMap,
     ) -> Result<(), Exclusion> {
         let Some((id, known, urls)) = self.listed(headers) else { return Ok(()) };
@@ -266,17 +266,22 @@ impl Transport {
     }
 
     /// Records the append acknowledgement in a POSTed message, for the detection of copied members.
-    pub(super) fn heard_posted(&self, local: &Local, headers: &HeaderMap, message: &Message) {
+    pub(super) fn record_posted_promise(
+        &self,
+        local: &LocalMember,
+        headers: &HeaderMap,
+        message: &Message,
+    ) {
         if let Some((_, known, _)) = self.listed(headers)
             && let Some(process) = identity::process_of(headers, MemberId(message.from))
         {
-            known.heard_posted(message, process, &local.replica.status());
+            known.record_posted_promise(message, process, &local.replica.status());
         }
     }
 
     /// Opens a send queue to a request's sender if the sender is not in the member list: this
     /// member may be lagging, and raft must be able to respond.
-    pub(super) fn learn(&self, headers: &HeaderMap) {
+    pub(super) fn add_unlisted_sender(&self, headers: &HeaderMap) {
         let Some((id, urls)) = identity::sender(headers) else { return };
         {
             let members = self.shared.members.read();
@@ -288,7 +293,7 @@ impl Transport {
         let mut members = self.shared.members.write();
         let Some(members) = members.as_mut().filter(|members| !members.knows(id)) else { return };
         let Members { local, correspondents, .. } = members;
-        if correspondents.len() >= CORRESPONDENTS_MAX
+        if correspondents.len() >= UNLISTED_SENDERS_MAX
             && let Some((_, oldest)) = correspondents.pop_front()
         {
             oldest.close();
@@ -379,14 +384,14 @@ impl Transport {
         member: MemberId,
         channel: Channel,
         is_stock: bool,
-    ) -> Option<Outgoing> {
+    ) -> Option<OutgoingStream> {
         self.with_peer(member, |peer| peer.connect(channel, is_stock))
     }
 
     /// Returns a member's label in metrics. A sender can claim any ID, so only listed members get
     /// their own label.
-    pub(super) fn name(&self, member: MemberId) -> String {
-        self.with_peer(member, |_| member.to_string()).unwrap_or_else(|| UNKNOWN.to_owned())
+    pub(super) fn metric_label(&self, member: MemberId) -> String {
+        self.with_peer(member, |_| member.to_string()).unwrap_or_else(|| UNKNOWN_LABEL.to_owned())
     }
 
     /// Returns a member's peer URLs, starting with the URL in use.
@@ -398,7 +403,7 @@ impl Transport {
     }
 
     /// The URLs that the connections to a member share, if it is in the list.
-    pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<Urls>> {
+    pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<PeerUrls>> {
         self.with_peer(member, |peer| Arc::clone(&peer.urls))
     }
 
@@ -432,10 +437,10 @@ impl Transport {
     }
 
     /// Returns this member's state, or a 503 error while no replica is attached.
-    pub(super) fn attached(&self) -> Result<Arc<Local>, Refused> {
+    pub(super) fn attached(&self) -> Result<Arc<LocalMember>, PeerError> {
         let members = self.shared.members.read();
         let local = members.as_ref().map(|members| Arc::clone(&members.local));
-        local.ok_or_else(|| Refused::new(StatusCode::SERVICE_UNAVAILABLE, "not ready"))
+        local.ok_or_else(|| PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "not ready"))
     }
 
     /// Returns the tokio runtime on which the peer connections run.
@@ -463,17 +468,18 @@ impl Transport {
 
     /// Whether this member started less than `within` ago, and is connected to a stock etcd member
     /// that has not opened its stream to this member yet.
-    pub(crate) fn awaits_stock_call(&self, within: Duration) -> bool {
+    pub(crate) fn awaits_stock_stream(&self, within: Duration) -> bool {
         let awaits = |peer: &Peer| {
-            peer.activity.since().is_some() && peer.known.is_stock() && !peer.has_called()
+            peer.activity.since().is_some() && peer.known.is_stock() && !peer.has_opened_stream()
         };
         self.shared.began.elapsed() < within
             && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
     }
 
     /// Whether `member`, unless it runs stock etcd, has no stream open to this member.
-    pub(crate) fn awaits_call_of(&self, member: MemberId) -> bool {
-        self.with_peer(member, |peer| !peer.known.is_stock() && !peer.has_called()).unwrap_or(false)
+    pub(crate) fn awaits_stream_of(&self, member: MemberId) -> bool {
+        self.with_peer(member, |peer| !peer.known.is_stock() && !peer.has_opened_stream())
+            .unwrap_or(false)
     }
 
     /// Returns the oldest release among the stock members that are connected.
@@ -504,7 +510,7 @@ impl Peers for Transport {
     fn send(&self, message: Message) -> bool {
         let members = self.shared.members.read();
         let Some(Members { local, peers, correspondents }) = &*members else { return false };
-        let suits_stock = || local.replica.reader().is_compatible() && !has_own_entries(&message);
+        let suits_stock = || local.replica.reader().is_compatible() && !has_kat_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
         let counted = |is_queued: bool| {

@@ -1,10 +1,10 @@
-//! [`Urls`]: the peer URLs of a member, and which of them is used.
+//! [`PeerUrls`]: the peer URLs of a member, and which of them is used.
 
 use parking_lot::Mutex;
 
 /// A member's peer URLs, and which of them is in use.
 #[derive(Debug, Default)]
-pub(super) struct Urls(Mutex<List>);
+pub(super) struct PeerUrls(Mutex<List>);
 
 #[derive(Debug, Default)]
 struct List {
@@ -15,13 +15,13 @@ struct List {
     used: usize,
 }
 
-impl From<Vec<String>> for Urls {
-    fn from(urls: Vec<String>) -> Urls {
-        Urls(Mutex::new(List { listed: urls.clone(), urls, used: 0 }))
+impl From<Vec<String>> for PeerUrls {
+    fn from(urls: Vec<String>) -> PeerUrls {
+        PeerUrls(Mutex::new(List { listed: urls.clone(), urls, used: 0 }))
     }
 }
 
-impl Urls {
+impl PeerUrls {
     /// Sets the URLs from the member list. If they have changed, this also ends a relocation.
     pub(super) fn update(&self, urls: &[String]) {
         let mut list = self.0.lock();
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn after_a_failure_the_next_url_is_used() {
-        let urls = Urls::default();
+        let urls = PeerUrls::default();
         assert_eq!(urls.used(), None);
         urls.failed("a");
         let list = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
-use kat_archive::{Entry, Error, Fault, Name, Skip, Storage, Upload};
+use kat_archive::{Entry, Error, Fault, Name, SkipAhead, Storage, Upload};
 use parking_lot::Mutex;
 
 use super::cluster::Cluster;
@@ -68,7 +68,7 @@ impl Bucket {
 }
 
 impl Storage for Bucket {
-    fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>, Error> {
+    fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>, Error> {
         let (mut all, mut after) = (Vec::new(), String::new());
         loop {
             self.request()?;

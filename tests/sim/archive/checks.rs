@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use kat_archive::history::{Arguments, history};
-use kat_archive::{Error, Fault, Moment, Name, Past, Summary, Timeline, Wanted, restore};
+use kat_archive::{
+    Error, Fault, HistoryReader, Moment, Name, RestoreTarget, Summary, Timeline, restore,
+};
 use kat_core::store::examine_snapshot;
 
 use super::cluster::Keys;
@@ -83,7 +85,7 @@ impl World {
         moment: Moment,
     ) -> Result<(Option<i64>, Keys), Error> {
         let (archive, timeline) = (self.archive(None), Some(summary.timeline.clone()));
-        let point = Wanted { moment: Some(moment), timeline }.find(&archive, all)?;
+        let point = RestoreTarget { moment: Some(moment), timeline }.find(&archive, all)?;
         let (mut file, mut keys) = (tempfile::tempfile().expect("there is room"), Keys::new());
         restore(&archive, all, point, &World::scratch(), &mut file)?;
         let examined = examine_snapshot(&file, &mut |kv| {
@@ -118,7 +120,7 @@ impl World {
         let since = Some(Moment::Time(time + 1));
         let arguments = Arguments { prefix: true, since, limit: 9999, ..Arguments::default() };
         let chosen = (Some(summary.timeline.clone()), arguments.reach());
-        let past = Past::of_archive(self.archive(None), chosen, World::scratch());
+        let past = HistoryReader::of_archive(self.archive(None), chosen, World::scratch());
         let report = past.and_then(|past| history(&past, &arguments));
         let rows = report.map_err(|why| format!("the history since {time}: {why}"))?.rows;
         let kept = spans.iter().flat_map(|it| it.from_revision + 1..=it.to_revision);
@@ -147,7 +149,7 @@ impl World {
     pub fn check_default(&mut self) -> Result<(), String> {
         let archive = self.archive(None);
         let all = archive.timelines().map_err(|why| why.what)?;
-        let Ok(chosen) = Wanted::default().current(&archive, &all) else {
+        let Ok(chosen) = RestoreTarget::default().current(&archive, &all) else {
             self.count("timelines offered");
             let is_alone = self.owners.len() == 1;
             return if is_alone { Err("the only timeline is refused".to_owned()) } else { Ok(()) };

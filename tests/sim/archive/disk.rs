@@ -13,8 +13,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kat_archive::{Archive, Entry, Error, Fault, Host, Name, Settings, Skip, Storage, Upload};
-use kat_archive::{Wanted, Work, Writer, restore};
+use kat_archive::{Archive, Entry, Error, Fault, Host, Name, Settings, SkipAhead, Storage, Upload};
+use kat_archive::{RestoreTarget, Work, Writer, restore};
 use kat_core::engine::Space;
 use kat_core::replica::Clock;
 use kat_core::store::examine_snapshot;
@@ -189,7 +189,7 @@ impl Run {
 
     fn check_restore(&self) {
         let all = self.archive.timelines().expect("the disk lists");
-        let point = Wanted::default().find(&self.archive, &all).expect("it has caught up");
+        let point = RestoreTarget::default().find(&self.archive, &all).expect("it has caught up");
         let (mut file, mut keys) = (tempfile::tempfile().expect("there is room"), Keys::new());
         if let Err(why) = restore(&self.archive, &all, point, &World::scratch(), &mut file) {
             // The daily verification finds a damaged base that has replaced no other one.
@@ -244,7 +244,7 @@ impl Host for Disk {
 }
 
 impl Storage for Disk {
-    fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>, Error> {
+    fn list(&self, _: &mut SkipAhead<'_>) -> Result<Vec<Entry>, Error> {
         let entry = |(name, bytes): (&String, &Bytes)| Entry {
             name: Name::parse(name).expect("the archive has written it"),
             bytes: bytes.len() as u64,

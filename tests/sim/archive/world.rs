@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use kat_archive::verify::{self, Expected};
-use kat_archive::{Archive, Error, Fault, Host, Location, Scratch, Settings, Wanted, Writer};
+use kat_archive::verify::{self, ExpectedState};
+use kat_archive::{
+    Archive, Error, Fault, Host, Location, RestoreTarget, Scratch, Settings, Writer,
+};
 use parking_lot::Mutex;
 
 use super::bucket::{Bucket, Contents, RETENTION_DAYS};
@@ -246,7 +248,7 @@ impl World {
             writer.timeline().filter(|_| writer.is_whole() || !writer.is_writing_base())?;
         let summary = summary.summary();
         let (timeline, revision) = (&*summary.timeline, summary.revision);
-        let expected = Expected { reader: &reader, before: &before, timeline, revision };
+        let expected = ExpectedState { reader: &reader, before: &before, timeline, revision };
         let archive = self.archive(Some((site, member)));
         let outcome = verify::against(&archive, &expected, &World::scratch(), all).map(drop);
         self.trace.push(format!("  verification: {outcome:?}"));
@@ -277,7 +279,7 @@ impl World {
         let timeline =
             self.owners.iter().rfind(|(_, owner)| **owner == site).map(|it| it.0.clone());
         let mut file = tempfile::tempfile().expect("there is a temporary directory");
-        let point = Wanted { moment: None, timeline }.find(&archive, &all);
+        let point = RestoreTarget { moment: None, timeline }.find(&archive, &all);
         let scratch = World::scratch();
         if point
             .and_then(|it| kat_archive::restore(&archive, &all, it, &scratch, &mut file))

@@ -11,8 +11,8 @@ use kat_core::replica::Identity;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::Report;
-use kat_upkeep::scale::{self, Beginning};
-use kat_upkeep::{Host as _, Kubernetes, Place, StatefulSet, Unread};
+use kat_upkeep::scale::{self, StartMode};
+use kat_upkeep::{Host as _, Kubernetes, KubernetesError, MemberPath, StatefulSet};
 use parking_lot::Mutex;
 
 use super::machine::Machine;
@@ -28,7 +28,7 @@ pub struct Objects {
     /// The pods whose claims are bound.
     pub claims: BTreeSet<usize>,
     /// The answer to every request, while the API fails.
-    pub failure: Option<Unread>,
+    pub failure: Option<KubernetesError>,
 }
 
 struct Client {
@@ -54,20 +54,20 @@ pub fn statefulset(
 /// Gives a pod a member, unless it has one that is not removed.
 pub(super) async fn prepare(port: &Port, set: &StatefulSet) -> Result<(), Report> {
     let (repairer, machine) = (&port.repairer, &port.machine);
-    if machine.exists(Place::Log) && !machine.exists(Place::Removed) {
+    if machine.exists(MemberPath::Log) && !machine.exists(MemberPath::Removed) {
         return Ok(());
     }
     repairer.close(port, None);
     scale::await_return(set, repairer, port).await?;
-    if machine.exists(Place::Log) {
+    if machine.exists(MemberPath::Log) {
         return Ok(());
     }
     let beginning = scale::begin(set, repairer, port).await?;
     machine.await_disk().await;
     match beginning {
-        Beginning::Join(identity) => machine.create(identity)?,
-        Beginning::Compatible(..) => unreachable!("no simulated pod has run etcd"),
-        Beginning::Bootstrap => {
+        StartMode::Join(identity) => machine.create(identity)?,
+        StartMode::Compatible(..) => unreachable!("no simulated pod has run etcd"),
+        StartMode::Bootstrap => {
             let member = MemberId(machine.state().rng.next_u64());
             let (name, peer_ur_ls) = (set.pod(set.own), set.urls(set.own));
             let row = Member { id: member.0, name, peer_ur_ls, ..Member::default() };
@@ -78,7 +78,7 @@ pub(super) async fn prepare(port: &Port, set: &StatefulSet) -> Result<(), Report
 }
 
 impl Client {
-    async fn read<T>(&self, look: impl FnOnce(&Objects) -> T) -> Result<T, Unread> {
+    async fn read<T>(&self, look: impl FnOnce(&Objects) -> T) -> Result<T, KubernetesError> {
         self.machine.delay(DELAY_MAX).await;
         let answer = {
             let objects = self.objects.lock();
@@ -91,11 +91,11 @@ impl Client {
 
 #[async_trait]
 impl Kubernetes for Client {
-    async fn replicas(&self) -> Result<usize, Unread> {
+    async fn replicas(&self) -> Result<usize, KubernetesError> {
         self.read(|objects| objects.replicas).await
     }
 
-    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread> {
+    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, KubernetesError> {
         self.read(|objects| objects.claims.contains(&pod).then(|| format!("data-kat-{pod}"))).await
     }
 }

@@ -10,14 +10,14 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use kat_core::engine::{Flaw, Generations as _, Panic};
+use kat_core::engine::{Generations as _, Panic, ScrubError};
 use kat_core::replica::repair::Fault;
-use kat_core::replica::{Clock, Engines, GENESIS, Identity, Replica, Scrubbed, set_first_boot};
-use kat_core::store::Mark;
+use kat_core::replica::{Clock, Engines, GENESIS, Identity, Replica, ScrubResult, set_first_boot};
+use kat_core::store::ScrubMark;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::report::{Kind, Report, damaged};
-use kat_upkeep::{Files, Host, Place};
+use kat_upkeep::{Files, Host, MemberPath};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::row::{self, RIGHT, WRONG};
@@ -47,7 +47,7 @@ pub struct State {
     /// The log and the stores, unless they are gone.
     pub volume: Option<Volume>,
     /// The side files.
-    pub files: BTreeMap<Place, Vec<u8>>,
+    pub files: BTreeMap<MemberPath, Vec<u8>>,
     /// A bad block that only a scrub meets, and the generation of the store at that time.
     pub bad_block: Option<(Fault, u64)>,
     /// The writes that the procedures can make.
@@ -191,33 +191,38 @@ impl Host for Machine {
         Ok(())
     }
 
-    async fn scrub(&self, replica: Replica, mark: Option<Mark>, _: Arc<AtomicU64>) -> Scrubbed {
+    async fn scrub(
+        &self,
+        replica: Replica,
+        mark: Option<ScrubMark>,
+        _: Arc<AtomicU64>,
+    ) -> ScrubResult {
         let bad = self.state().bad_block.filter(|it| it.1 == replica.store_generation());
         self.await_disk().await;
         self.delay(20 * WORK_MAX).await;
         let scrubbed = replica.scrub(mark, &mut |_| true).expect("memory does not fail");
-        let flaw = Some(Flaw::Damaged("a bad block".to_owned()));
+        let flaw = Some(ScrubError::Damaged("a bad block".to_owned()));
         match bad {
             None => scrubbed,
-            Some((Fault::Log, _)) => Scrubbed { log: flaw, ..scrubbed },
-            Some((Fault::Store, _)) => Scrubbed { store: flaw, ..Scrubbed::default() },
+            Some((Fault::Log, _)) => ScrubResult { log: flaw, ..scrubbed },
+            Some((Fault::Store, _)) => ScrubResult { store: flaw, ..ScrubResult::default() },
         }
     }
 
-    fn path(&self, place: Place) -> PathBuf {
+    fn path(&self, place: MemberPath) -> PathBuf {
         format!("/{place:?}").into()
     }
 
-    fn exists(&self, place: Place) -> bool {
+    fn exists(&self, place: MemberPath) -> bool {
         let state = self.state();
-        state.files.contains_key(&place) || place == Place::Log && state.volume.is_some()
+        state.files.contains_key(&place) || place == MemberPath::Log && state.volume.is_some()
     }
 
-    fn load(&self, file: Place) -> io::Result<Vec<u8>> {
+    fn load(&self, file: MemberPath) -> io::Result<Vec<u8>> {
         self.state().files.get(&file).cloned().ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn save(&self, file: Place, content: Option<&[u8]>) -> Result<(), Report> {
+    fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report> {
         match content {
             Some(content) => self.writing()?.files.insert(file, content.to_vec()),
             None if self.exists(file) => self.writing()?.files.remove(&file),
@@ -269,7 +274,7 @@ impl Host for Machine {
 
     fn keep_removed_member(&self) -> Result<(), Report> {
         self.set_aside(Files::Member, 0)?;
-        self.state().files = [(Place::Former, Vec::new())].into();
+        self.state().files = [(MemberPath::Former, Vec::new())].into();
         Ok(())
     }
 

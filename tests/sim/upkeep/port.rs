@@ -12,15 +12,15 @@ use async_trait::async_trait;
 use futures::FutureExt as _;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, pending};
-use kat_core::replica::repair::{Fetched, import};
+use kat_core::replica::repair::{FetchedStore, import};
 use kat_core::replica::{Engines, Replica, Unusable};
 use kat_proto::etcdserverpb::{HashKvResponse, Member, ResponseHeader};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
-use kat_upkeep::messages::{Call, Fetch};
+use kat_upkeep::messages::{Call, FetchRequest};
 use kat_upkeep::repair::{Repairer, WITNESS_QUERY};
 use kat_upkeep::scrub::{DIGEST_QUERY, Scrubs};
 use kat_upkeep::{
-    Beacon, Host as _, Network, Responder, SILENCE_MAX, Unanswered, hashes, replacement, states,
+    Beacon, Host as _, Network, PeerIdentity, QueryError, SILENCE_MAX, hashes, replacement, states,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -151,9 +151,9 @@ impl Network for Port {
         port.is_some_and(|port| port.replica().is_ok_and(|it| it.identity().member == member))
     }
 
-    async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder> {
+    async fn identify(&self, url: &str, limit: Duration) -> io::Result<PeerIdentity> {
         let serve = async |port: Arc<Port>| {
-            port.replica().map(|replica| Responder {
+            port.replica().map(|replica| PeerIdentity {
                 cluster: replica.identity().cluster,
                 member: Some(replica.identity().member),
                 applied: replica.reader().applied(),
@@ -181,7 +181,7 @@ impl Network for Port {
         name: &str,
         arguments: Value,
         limit: Duration,
-    ) -> Result<Value, Unanswered> {
+    ) -> Result<Value, QueryError> {
         let mark = arguments.as_u64().filter(|_| name == DIGEST_QUERY).map(LogIndex);
         let revision = arguments.as_i64().filter(|_| name == WITNESS_QUERY);
         let own = self.replica().expect("only an open member sends queries").identity().member;
@@ -193,7 +193,7 @@ impl Network for Port {
             Ok(witness.or(mark.map(|mark| json!(scrubs.digest(mark)))))
         };
         let response = self.request(&self.url_of(to).unwrap_or_default(), limit, serve).await;
-        response.map_err(|why| Unanswered::Failed(why.to_string()))?.ok_or(Unanswered::Unsupported)
+        response.map_err(|why| QueryError::Failed(why.to_string()))?.ok_or(QueryError::Unsupported)
     }
 
     async fn hash(&self, _: ClusterId, member: &Member, revision: i64) -> hashes::Answer {
@@ -213,9 +213,9 @@ impl Network for Port {
     async fn fetch(
         &self,
         url: &str,
-        fetch: Fetch,
+        fetch: FetchRequest,
         into: Engines,
-    ) -> io::Result<Result<Fetched, Unusable>> {
+    ) -> io::Result<Result<FetchedStore, Unusable>> {
         let serve = move |port: Arc<Port>| async move {
             let (replica, url) = (port.replica()?, port.url_of(MemberId(fetch.member)));
             let turn = states::admit(&*port, replica, &fetch, url.as_slice()).await;

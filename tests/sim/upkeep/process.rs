@@ -14,11 +14,11 @@ use kat_core::store::{Caller, Request};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::MemberAttributes;
 use kat_proto::report::{Kind, Report};
-use kat_upkeep::corruption::{self, Checks};
+use kat_upkeep::corruption::{self, CheckIntervals};
 use kat_upkeep::old_cluster::{Sender, is_old};
 use kat_upkeep::repair::{self, Repairer, Setup};
 use kat_upkeep::scrub::{self, Arguments, Scrubs};
-use kat_upkeep::{Beacon, Host as _, Place, StatefulSet, Wait, replacement, scale};
+use kat_upkeep::{Beacon, Host as _, MemberPath, StatefulSet, WaitReason, replacement, scale};
 use parking_lot::Mutex;
 
 use super::kubernetes;
@@ -69,7 +69,7 @@ impl Process {
         switch: &Arc<Switch>,
         (setup, set): (Setup, Option<StatefulSet>),
         options: Options,
-        checks: Checks,
+        checks: CheckIntervals,
     ) -> Process {
         let secret = u128::from(machine.state().rng.next_u64()).to_be_bytes();
         let (tasks, spawned) = mpsc::unbounded();
@@ -114,7 +114,7 @@ impl Process {
     }
 
     /// Returns the reason for which a pod waits.
-    pub fn wait(&self) -> Option<Wait> {
+    pub fn wait(&self) -> Option<WaitReason> {
         self.port.beacon.statefulset.get()?.wait()
     }
 
@@ -183,11 +183,18 @@ impl Process {
 }
 
 /// The main function of the program.
-async fn run(port: Arc<Port>, options: Options, checks: Checks, stages: Arc<Mutex<Vec<Stage>>>) {
+async fn run(
+    port: Arc<Port>,
+    options: Options,
+    checks: CheckIntervals,
+    stages: Arc<Mutex<Vec<Stage>>>,
+) {
     let (port, repairer, machine) = (&*port, &port.repairer, port.machine.clone());
     let open = move || {
         let parts = replica::open(machine.inspect()?, machine.clock.clone(), &options);
-        parts.map(|it| Opened(it.into())).map_err(|why| why.report(&machine.path(Place::Member)))
+        parts
+            .map(|it| Opened(it.into()))
+            .map_err(|why| why.report(&machine.path(MemberPath::Member)))
     };
     let set = port.beacon.statefulset.get();
     let opening = async {

@@ -12,7 +12,7 @@ use kat_core::replica::{History, Identity, Replica};
 use kat_core::store::{Caller, Genesis, Reader, Request, Store};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
-use kat_upkeep::{Host as _, Place};
+use kat_upkeep::{Host as _, MemberPath};
 
 use super::World;
 use super::repairs::Site;
@@ -81,7 +81,7 @@ pub(super) struct Case {
 
 struct Backup {
     volume: Volume,
-    files: BTreeMap<Place, Vec<u8>>,
+    files: BTreeMap<MemberPath, Vec<u8>>,
     due: Duration,
 }
 
@@ -155,7 +155,7 @@ impl World {
                 machine.state().room = room;
                 self.record.harm.set_unable(id, false);
             }
-            _ if self.repairs.cases.contains_key(&at) || machine.exists(Place::Pending) => {
+            _ if self.repairs.cases.contains_key(&at) || machine.exists(MemberPath::Pending) => {
                 return None;
             }
             Accident::Copied(fault) => {
@@ -250,7 +250,7 @@ impl World {
             _ => replica.store_generation() != case.before.1,
         };
         // Recorded damage of the log makes the next start replace the member.
-        let is_pending = self.repairs.sites[at].machine.exists(Place::Pending);
+        let is_pending = self.repairs.sites[at].machine.exists(MemberPath::Pending);
         is_renewed && !(is_pending && case.accident.hits_log())
     }
 
@@ -303,7 +303,7 @@ impl World {
         volume
     }
 
-    fn start_stranger(&mut self, at: usize, volume: Volume, files: BTreeMap<Place, Vec<u8>>) {
+    fn start_stranger(&mut self, at: usize, volume: Volume, files: BTreeMap<MemberPath, Vec<u8>>) {
         let (url, clock) = (member::url(STRANGER), self.members[at].clock());
         let machine = Machine::new(url, clock, volume, self.rng.fork());
         machine.state().files = files;

@@ -11,9 +11,9 @@ use kat_core::engine::{Cause, Panic};
 use kat_core::replica::{Clock as _, Doubt, Replica};
 use kat_core::store::Reader;
 use kat_proto::ids::MemberId;
-use kat_upkeep::corruption::Checks;
+use kat_upkeep::corruption::CheckIntervals;
 use kat_upkeep::repair::{Repair, Setup};
-use kat_upkeep::{Files, Host as _, Place};
+use kat_upkeep::{Files, Host as _, MemberPath};
 
 use super::World;
 use super::accidents::{Accident, Case};
@@ -100,7 +100,7 @@ impl World {
             ..Setup::default()
         };
         let every = (!self.plan.changes_rows).then_some(HASH_EVERY);
-        let checks = Checks { stores: every, compactions: every };
+        let checks = CheckIntervals { stores: every, compactions: every };
         Process::start(
             machine,
             &self.repairs.switch,
@@ -171,7 +171,7 @@ impl World {
                     self.record.trace.note(self.now, || format!("{id} is refused: {report:?}"));
                     self.restart(at);
                 }
-                Stage::Closing(_) if machine.exists(Place::OldCluster) => {
+                Stage::Closing(_) if machine.exists(MemberPath::OldCluster) => {
                     return Err(format!("one member of an earlier cluster has stopped {id}"));
                 }
                 Stage::Closing(report) => {
@@ -305,7 +305,7 @@ impl World {
                         self.repairs.describe()
                     ));
                 }
-                machine.state().files.remove(&Place::Scrub);
+                machine.state().files.remove(&MemberPath::Scrub);
                 self.repairs.count("operator decides");
                 // Another scrub would renew the dispute before the store is sent.
                 self.repairs.next_scrub = self.now + OPERATE_AFTER / 2;

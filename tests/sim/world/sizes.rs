@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kat_upkeep::corruption::Checks;
+use kat_upkeep::corruption::CheckIntervals;
 use kat_upkeep::repair::{Repair, Setup};
-use kat_upkeep::{Host as _, Place, Unread};
+use kat_upkeep::{Host as _, KubernetesError, MemberPath};
 use parking_lot::Mutex;
 
 use super::World;
@@ -83,7 +83,7 @@ impl World {
             ..Setup::default()
         };
         let (options, checks) =
-            (self.members[at].options(), Checks { stores: None, compactions: None });
+            (self.members[at].options(), CheckIntervals { stores: None, compactions: None });
         *process = Some(Process::start(
             machine,
             &self.repairs.switch,
@@ -154,7 +154,9 @@ impl World {
                 self.pods.phases[at] = Phase::Deleted(self.now);
             }
             7 => {
-                let failure = [Unread::Silent, Unread::Gone][self.rng.place(2)](String::new());
+                let failure = [KubernetesError::Silent, KubernetesError::Gone][self.rng.place(2)](
+                    String::new(),
+                );
                 self.pods.objects.lock().failure = Some(failure);
                 self.pods.api_returns = self.now + self.rng.time(OUTAGE_MAX / 3);
                 self.repairs.count("API absent");
@@ -317,7 +319,7 @@ impl World {
     /// Loses the volumes of all pods below a size, while a pod above it has one. The pods must not
     /// bootstrap, and must name a size that includes that volume.
     pub(super) fn lose_first_volumes(&mut self) -> Result<(), String> {
-        let has_data = |site: &Site| site.machine.exists(Place::Log);
+        let has_data = |site: &Site| site.machine.exists(MemberPath::Log);
         let Some(last @ 1..) = self.repairs.sites.iter().rposition(has_data) else { return Ok(()) };
         let size = 1 + self.rng.place(last);
         for at in self.places() {

@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::*;
 use kat_node::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix};
-use kat_server::member::status::{Extra, Survey};
+use kat_server::member::status::{RowExtras, Survey};
 
 /// The time of the tests.
 fn now() -> Timestamp {
@@ -69,10 +69,10 @@ fn down(node: NodeStatus) -> NodeStatus {
 }
 
 fn of(nodes: Vec<NodeStatus>) -> Verdict {
-    let row = |node| kat_server::member::status::Row { node, extra: Extra::default() };
+    let row = |node| kat_server::member::status::Row { node, extra: RowExtras::default() };
     let rows = nodes.into_iter().map(row).collect();
     let survey = Survey { cluster: String::new(), now: now(), is_compatible: false, rows };
-    kat_node::judge(survey, Setup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
+    kat_node::judge(survey, ClusterSetup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
 }
 
 fn cluster(status: &Verdict) -> String {

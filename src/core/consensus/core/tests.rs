@@ -125,7 +125,7 @@ fn a_store_that_a_snapshot_replaces_does_not_cut_the_log() {
     core.on_durable(LogIndex(9), u64::MAX);
     work(&mut core, &engine);
     let log = Log::open(engine, &[ME, OTHER], LogIndex(20)).unwrap();
-    assert_eq!(log.cut(), 20);
+    assert_eq!(log.truncated_index(), 20);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_cut_log_still_tells_the_place_of_a_snapshot() {
     // The flusher reports before the applier does.
     [3, 5].into_iter().for_each(|index| core.on_durable(LogIndex(index), u64::MAX));
     let log = core.node.store();
-    assert_eq!(log.cut(), 3);
+    assert_eq!(log.truncated_index(), 3);
     assert_eq!(log.snapshot(0, OTHER.0).unwrap().get_metadata().index, 5);
 }
 
@@ -198,7 +198,7 @@ fn the_log_is_kept_for_a_member_until_it_answers_no_more() {
         (0..10).for_each(|_| core.tick());
         durable.into_iter().for_each(|index| core.on_durable(LogIndex(index), u64::MAX));
         work(core, &engine);
-        core.node.store().cut()
+        core.node.store().truncated_index()
     };
     assert_eq!(cut_after(&mut core, [3, 4]), 1);
     assert_eq!(cut_after(&mut core, [5, 6]), 5);
@@ -233,7 +233,7 @@ fn a_member_that_receives_a_store_from_before_the_cut_gets_a_newer_one() {
         core.on_durable(LogIndex(durable), free);
         core.step(answer(&core, MsgHeartbeatResponse, 0, false));
         let sent = snapshot_index(&core.turn().messages);
-        (core.node.store().cut(), sent)
+        (core.node.store().truncated_index(), sent)
     };
     sent_after(6, u64::MAX);
     assert_eq!(sent_after(8, u64::MAX), (1, None), "it needs what is behind entry 2");
@@ -392,7 +392,7 @@ fn a_member_campaigns_after_a_cut_that_precedes_the_report_of_its_applier() {
     core.on_persisted(&persist(&*engine, writes));
     core.turn();
     [5, 7].into_iter().for_each(|index| core.on_durable(LogIndex(index), u64::MAX));
-    assert_eq!(core.node.store().cut(), 5);
+    assert_eq!(core.node.store().truncated_index(), 5);
     core.campaign();
     assert_eq!(core.node.raft.state, StateRole::PreCandidate);
 }

@@ -12,7 +12,7 @@ fn new_engine() -> Arc<Memory> {
     engine
 }
 
-fn open(engine: &Arc<Memory>, applied: u64) -> Result<Log, Damaged> {
+fn open(engine: &Arc<Memory>, applied: u64) -> Result<Log, RaftLogError> {
     Log::open(engine.clone(), &[OURS.member], LogIndex(applied))
 }
 
@@ -85,7 +85,7 @@ fn a_log_that_was_cut_begins_behind_the_cut() {
     let engine = new_engine();
     let mut log = open(&engine, 1).unwrap();
     append(&mut log, &[(2, 1), (3, 2), (4, 2)]);
-    let cut = log.cut_to((3, 2));
+    let cut = log.truncate_prefix((3, 2));
     persist(&*engine, vec![LogWrite { cut: Some(cut), sync: true, ..LogWrite::default() }]);
     for log in [log, open(&engine, 3).unwrap()] {
         assert_eq!(held(&log), [(4, 2)]);
@@ -137,7 +137,7 @@ fn rows_that_are_left_before_the_cut_do_not_count() {
     append(&mut open(&engine, 1).unwrap(), &[(2, 1), (3, 1), (4, 1)]);
     let mut batch = Batch::default();
     batch.delete(ENTRIES, &3u64.to_be_bytes());
-    batch.put(META, b"cut", &pair(4, 2));
+    batch.put(META, b"cut", &encode_pair(4, 2));
     engine.write_synced(batch);
     assert_eq!(last_entry(&*engine).unwrap(), (LogIndex(4), Term(2)));
     append(&mut open(&engine, 4).unwrap(), &[(5, 2)]);

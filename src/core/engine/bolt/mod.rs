@@ -24,6 +24,6 @@ mod tests;
 mod write;
 
 pub use self::page::meta;
-pub(crate) use self::read::bad;
+pub(crate) use self::read::malformed_error;
 pub use self::read::{Item, each_row, read};
 pub use self::write::{Writer, write};

@@ -22,7 +22,7 @@ const DEPTH_MAX: usize = 64;
 
 /// The most bytes of pages in memory at a time. A bbolt page overflows only for a large row, and
 /// each of etcd's rows arrived in a single request.
-const BYTES_MAX: usize = 256 << 20;
+const LOADED_BYTES_MAX: usize = 256 << 20;
 
 /// An item of a bbolt file. The reader yields the items in file order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Item<'a> {
 }
 
 /// The callback that receives each item. An error stops the reading.
-type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
+type ItemVisitor<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 
 /// Reads a bbolt file, and passes each item to `take`. A malformed file gives an `InvalidData`
 /// error, possibly after some valid items.
@@ -74,13 +74,18 @@ impl<R: Read + Seek> Source for R {}
 
 /// Visits all items of a file. Not generic, so that it is compiled here and not in a less optimised
 /// crate that calls it.
-fn walk(mut file: &mut dyn Source, skipped: &[&[u8]], take: &mut Take<'_>) -> io::Result<()> {
+fn walk(
+    mut file: &mut dyn Source,
+    skipped: &[&[u8]],
+    take: &mut ItemVisitor<'_>,
+) -> io::Result<()> {
     let bytes = file.seek(SeekFrom::End(0))?;
     let meta = Meta::find(&mut file, bytes)?;
     if meta.pages > bytes / meta.page_bytes {
-        return Err(bad("the file is truncated"));
+        return Err(malformed_error("the file is truncated"));
     }
-    let pages = usize::try_from(meta.pages).ok().ok_or_else(|| bad("too many pages"))?;
+    let pages =
+        usize::try_from(meta.pages).ok().ok_or_else(|| malformed_error("too many pages"))?;
     let met = vec![false; pages];
     let page_bytes = usize::try_from(meta.page_bytes).expect("it is at most PAGE_BYTES_MAX");
     let mut walk = Walk { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
@@ -89,25 +94,25 @@ fn walk(mut file: &mut dyn Source, skipped: &[&[u8]], take: &mut Take<'_>) -> io
 }
 
 /// Returns the error for a malformed snapshot.
-pub(crate) fn bad(what: impl Into<String>) -> io::Error {
+pub(crate) fn malformed_error(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
 /// Returns the `N` bytes at offset `at`, or `None` if they are out of bounds.
-fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    number(bytes, at).map(u16::from_le_bytes)
+    bytes_at(bytes, at).map(u16::from_le_bytes)
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    number(bytes, at).map(u32::from_le_bytes)
+    bytes_at(bytes, at).map(u32::from_le_bytes)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    number(bytes, at).map(u64::from_le_bytes)
+    bytes_at(bytes, at).map(u64::from_le_bytes)
 }
 
 /// Reads a 32-bit offset or length at `at`, as a `usize`.
@@ -141,7 +146,7 @@ impl Meta {
             }
         };
         let metas = first.into_iter().chain(second);
-        metas.max_by_key(|meta| meta.transaction).ok_or_else(|| bad("not a bbolt file"))
+        metas.max_by_key(|meta| meta.transaction).ok_or_else(|| malformed_error("not a bbolt file"))
     }
 
     /// Reads the meta page at byte offset `place`, if it is valid. `bytes` is the file's size.
@@ -179,12 +184,13 @@ struct Page<'a> {
 impl<'a> Page<'a> {
     fn parse(number: u64, bytes: &'a [u8]) -> io::Result<Page<'a>> {
         let kind = u16_at(bytes, 8).zip(u16_at(bytes, 10));
-        let (kind, count) = kind.ok_or_else(|| bad(format!("page {number}: truncated header")))?;
+        let (kind, count) =
+            kind.ok_or_else(|| malformed_error(format!("page {number}: truncated header")))?;
         Ok(Page { number, bytes, kind, count: count.into() })
     }
 
     fn bad(&self, what: &str) -> io::Error {
-        bad(format!("page {}: {what}", self.number))
+        malformed_error(format!("page {}: {what}", self.number))
     }
 
     /// Returns the ID of the child page that a branch element points to.
@@ -223,7 +229,7 @@ struct Walk<'a, R> {
     /// The number of pages on the path from the root. `bytes` is their total size.
     depth: usize,
     bytes: usize,
-    take: &'a mut Take<'a>,
+    take: &'a mut ItemVisitor<'a>,
 }
 
 impl<R: Read + Seek> Walk<'_, R> {
@@ -244,7 +250,7 @@ impl<R: Read + Seek> Walk<'_, R> {
 
     fn deeper(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
         if self.depth == DEPTH_MAX {
-            return Err(bad("the tree is too deep"));
+            return Err(malformed_error("the tree is too deep"));
         }
         self.depth += 1;
         work(self)?;
@@ -254,7 +260,7 @@ impl<R: Read + Seek> Walk<'_, R> {
 
     /// Reads a page with its overflow pages.
     fn pages(&mut self, number: u64) -> io::Result<Vec<u8>> {
-        let bad = |what: &str| bad(format!("page {number}: {what}"));
+        let bad = |what: &str| malformed_error(format!("page {number}: {what}"));
         let at = usize::try_from(number).unwrap_or(usize::MAX);
         if at >= self.met.len() {
             return Err(bad("page ID out of range"));
@@ -273,7 +279,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         }
         run.fill(true);
         let length = run.len().saturating_mul(self.page_bytes);
-        if length > BYTES_MAX - self.bytes {
+        if length > LOADED_BYTES_MAX - self.bytes {
             return Err(bad("exceeds the size limit"));
         }
         bytes.resize(length, 0);

@@ -63,7 +63,7 @@ impl Layout {
         // other one.
         for (page, transaction) in [(0, 2), (1, 1)] {
             put_header(&mut head, page, META, 0, 0);
-            let page_bytes = small(PAGE_BYTES);
+            let page_bytes = to_u32(PAGE_BYTES);
             head.extend_from_slice(&meta(page_bytes, self.root, self.pages, transaction));
             pad(&mut head);
         }
@@ -84,7 +84,7 @@ fn pad(pages: &mut Vec<u8>) {
     pages.resize(pages.len().next_multiple_of(PAGE_BYTES), 0);
 }
 
-fn small(number: usize) -> u32 {
+fn to_u32(number: usize) -> u32 {
     u32::try_from(number).expect("no row has 4 GiB")
 }
 
@@ -147,15 +147,15 @@ impl Node {
         let elements = &self.elements[..count];
         let data: usize = elements.iter().map(|row| row.key_bytes + row.value_bytes).sum();
         let bytes = HEADER_BYTES + count * ELEMENT_BYTES + data;
-        let more = small(bytes.div_ceil(PAGE_BYTES) - 1);
+        let more = to_u32(bytes.div_ceil(PAGE_BYTES) - 1);
         let count = u16::try_from(count).expect("a page holds a few hundred rows");
         let mut head = Vec::with_capacity(bytes - data);
         put_header(&mut head, number, kind, count, more);
         let mut place = bytes - data;
         for element in elements {
             // bbolt's offset is relative to the element itself.
-            let distance = small(place - head.len());
-            let (key_bytes, value_bytes) = (small(element.key_bytes), small(element.value_bytes));
+            let distance = to_u32(place - head.len());
+            let (key_bytes, value_bytes) = (to_u32(element.key_bytes), to_u32(element.value_bytes));
             if kind == LEAF {
                 for number in [element.flags, distance, key_bytes, value_bytes] {
                     head.extend_from_slice(&number.to_le_bytes());

@@ -9,13 +9,13 @@ use std::ops::ControlFlow;
 use super::log::{Backend, RaftLog};
 use super::stub::{ENTRIES, META};
 use crate::engine::Cause;
-use crate::engine::durable::{Durable, Position, SmallRow};
+use crate::engine::durable::{MetadataRow, SyncedEndFile, SyncedPosition};
 use crate::engine::pinned::Pin;
 use crate::engine::{Engine as _, Rocks, rocks_files};
 
 /// The result of checking the raft log's files for deletion or truncation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Guarded {
+pub enum LogFileState {
     /// The files have all entries.
     Whole,
     /// The files have lost entries. The next startup needs a store that has applied those entries.
@@ -27,31 +27,33 @@ pub enum Guarded {
 impl RaftLog {
     /// Checks for log files that another program has deleted or emptied, and rewrites them where
     /// possible.
-    pub fn guard(&self) -> Guarded {
+    pub fn guard(&self) -> LogFileState {
         if self.failure.get().is_some() {
-            return Guarded::Whole;
+            return LogFileState::Whole;
         }
-        self.with(|backend| match backend {
-            Backend::Segments(segments) if segments.guard()? => Ok(Guarded::LostEntries),
-            Backend::Segments(_) | Backend::Found(_) => Ok(Guarded::Whole),
+        self.with_backend(|backend| match backend {
+            Backend::Segments(segments) if segments.check_lost_files()? => {
+                Ok(LogFileState::LostEntries)
+            }
+            Backend::Segments(_) | Backend::Found(_) => Ok(LogFileState::Whole),
             Backend::Rocks(rocks) => {
                 if let Some(file) = rocks.lost_file() {
                     let why = format!("{} is missing or truncated", file.display());
-                    return Ok(Guarded::Broken(why));
+                    return Ok(LogFileState::Broken(why));
                 }
                 if rocks.has_lost_wal() {
-                    rocks.write_tables();
+                    rocks.flush_memtables();
                     let directory = self.path.display().to_string();
                     let text = "another program has deleted or emptied a file of the raft log; \
                                 restored its rows";
                     tracing::warn!(event = "log_file_restored", directory, "{text}");
                 }
-                Ok(Guarded::Whole)
+                Ok(LogFileState::Whole)
             }
         })
     }
 
-    /// Panics because of [`Guarded::Broken`]. No write succeeds afterwards.
+    /// Panics because of [`LogFileState::Broken`]. No write succeeds afterwards.
     pub fn fail(&self, why: &str) -> ! {
         self.failure.raise(&self.path, &why, true)
     }
@@ -75,15 +77,17 @@ impl RaftLog {
             Backend::Rocks(rocks) => Some(summary(rocks)),
             Backend::Segments(_) | Backend::Found(_) => None,
         };
-        let stopped = rocks_files::opening(&self.path);
-        Durable { stopped, summary, ..self.durable() }.write(&self.path)
+        let stopped = rocks_files::manifest_generation_checksum(&self.path);
+        SyncedEndFile { stopped, summary, ..self.durable() }.write(&self.path)
     }
 
-    fn durable(&self) -> Durable {
+    fn durable(&self) -> SyncedEndFile {
         match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => Durable { sequence: rocks.synced(), ..Durable::default() },
+            Backend::Rocks(rocks) => {
+                SyncedEndFile { sequence: rocks.synced_sequence(), ..SyncedEndFile::default() }
+            }
             Backend::Segments(segments) => {
-                Durable { position: Some(segments.position()), ..Durable::default() }
+                SyncedEndFile { position: Some(segments.position()), ..SyncedEndFile::default() }
             }
             Backend::Found(_) => unreachable!("the log of a running member is resumed"),
         }
@@ -91,12 +95,16 @@ impl RaftLog {
 }
 
 /// Returns the last entry's key and the metadata rows of a log on RocksDB.
-fn summary(rocks: &Rocks) -> Position {
+fn summary(rocks: &Rocks) -> SyncedPosition {
     let mut small = Vec::new();
     rocks.scan(META, &[], None, &mut |key, value| {
-        small.push(SmallRow { family: META.0.into(), key: key.to_vec(), value: value.to_vec() });
+        small.push(MetadataRow { family: META.0.into(), key: key.to_vec(), value: value.to_vec() });
         ControlFlow::Continue(())
     });
     let last_key = rocks.last_key(ENTRIES).and_then(|key| key.try_into().ok());
-    Position { last_key: last_key.map_or(0, u64::from_be_bytes), small, ..Position::default() }
+    SyncedPosition {
+        last_key: last_key.map_or(0, u64::from_be_bytes),
+        small,
+        ..SyncedPosition::default()
+    }
 }

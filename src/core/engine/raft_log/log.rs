@@ -12,23 +12,23 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use super::stub::{self, ENTRIES, META};
 use crate::engine::failure::{Cause, Failure, Panic};
 use crate::engine::pinned;
-use crate::engine::segments::{self, Found, Segments};
+use crate::engine::segments::{self, InspectedSegments, Segments};
 use crate::engine::space::free_bytes;
 use crate::engine::synced::sync_directory;
 use crate::engine::{
-    Batch, Change, Damage, Engine, Family, Flaw, Frozen, Gap, Options, Rocks, Throttle, Visit,
-    memory,
+    Batch, Change, Damage, Engine, Family, Frozen, Gap, Options, Rocks, ScrubError, Throttle,
+    Visit, memory,
 };
 
 /// The name of a marker file that exists only while the segments are an unfinished copy.
-pub(super) const COPYING: &str = "segment.copying";
+pub(super) const COPYING_MARKER_FILE: &str = "segment.copying";
 
 /// The errors of a read from a segment that is damaged, deleted or truncated.
-const LOST_RECORD: [io::ErrorKind; 3] =
+const LOST_RECORD_ERRORS: [io::ErrorKind; 3] =
     [io::ErrorKind::InvalidData, io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof];
 
 /// Bytes of rows that are copied in one batch.
-const COPIED_BYTES: usize = 1 << 20;
+const COPY_BATCH_BYTES: usize = 1 << 20;
 /// The free bytes that the move to segments needs, in addition to twice the size of the log.
 const SPARE_BYTES: u64 = 16 << 20;
 
@@ -55,18 +55,18 @@ pub(super) enum Backend {
     Rocks(Box<Rocks>),
     Segments(Box<Segments>),
     /// Segments that were inspected read-only, and are not yet resumed.
-    Found(Box<Found>),
+    Found(Box<InspectedSegments>),
 }
 
 /// The RocksDB backend after the move to segments. It is closed before the `stub` lock is released.
-pub(super) struct Replaced<'a> {
+pub(super) struct ReplacedBackend<'a> {
     backend: Backend,
     store: Option<Bytes>,
     _stub: MutexGuard<'a, ()>,
 }
 
 impl RaftLog {
-    fn survive<T>(&self, outcome: io::Result<T>) -> T {
+    fn unwrap_or_fail<T>(&self, outcome: io::Result<T>) -> T {
         outcome.unwrap_or_else(|why| {
             self.failure.raise(&self.path, &why, why.kind() == io::ErrorKind::InvalidData)
         })
@@ -74,23 +74,26 @@ impl RaftLog {
 
     /// Runs `work` on the current backend, and panics on an I/O error. The read lock is recursive,
     /// because a scan may be in progress on the same thread.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&Backend) -> io::Result<T>) -> T {
-        self.survive(work(&self.backend.read_recursive()))
+    pub(super) fn with_backend<T>(&self, work: impl FnOnce(&Backend) -> io::Result<T>) -> T {
+        self.unwrap_or_fail(work(&self.backend.read_recursive()))
     }
 
     /// Runs a write on the backend, under the write lock. Panics after any earlier failure, because
     /// a failed write may have left a partial record.
-    fn change(&self, work: impl FnOnce(&Backend, &mut Option<Vec<Batch>>) -> io::Result<()>) {
+    fn write_with_backend(
+        &self,
+        work: impl FnOnce(&Backend, &mut Option<Vec<Batch>>) -> io::Result<()>,
+    ) {
         let mut writing = self.writing.lock();
         assert!(self.is_resumed.load(Ordering::Relaxed), "an inspected log takes no write");
         if let Some(panic) = self.failure.get() {
             panic.raise();
         }
-        self.with(|backend| work(backend, &mut writing));
+        self.with_backend(|backend| work(backend, &mut writing));
     }
 
-    fn take(&self, batch: Batch, sync: bool) {
-        self.change(|backend, collected| match backend {
+    fn write_batch(&self, batch: Batch, sync: bool) {
+        self.write_with_backend(|backend, collected| match backend {
             Backend::Rocks(rocks) => {
                 collected.iter_mut().for_each(|collected| collected.push(batch.clone()));
                 if sync {
@@ -120,21 +123,21 @@ impl RaftLog {
     }
 
     /// Copies all rows into new segments, and starts to collect the batches that follow.
-    pub(super) fn copy(&self, rocks: &Rocks) -> io::Result<Segments> {
+    pub(super) fn copy_to_segments(&self, rocks: &Rocks) -> io::Result<Segments> {
         let frozen = {
             let mut writing = self.writing.lock();
             *writing = Some(Vec::new());
             rocks.freeze()
         };
         remove_copy(&self.path)?;
-        pinned::write(&self.path.join(COPYING), [])?;
+        pinned::write(&self.path.join(COPYING_MARKER_FILE), [])?;
         self.lock.sync_all()?;
         let segments = Segments::create(&self.path)?;
         let (mut batch, mut written) = (Batch::default(), Ok(()));
         for family in [META, ENTRIES] {
             frozen.scan(family, &[], None, &mut |key, value| {
                 batch.put(family, key, value);
-                if written.is_ok() && batch.bytes() >= COPIED_BYTES {
+                if written.is_ok() && batch.bytes() >= COPY_BATCH_BYTES {
                     written = segments.write(&std::mem::take(&mut batch), false);
                 }
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -145,25 +148,28 @@ impl RaftLog {
 
     /// Appends the collected batches to the copy, and makes the copy the log. Blocks writes
     /// meanwhile.
-    pub(super) fn switch(&self, copy: io::Result<Segments>) -> io::Result<Replaced<'_>> {
+    pub(super) fn switch_to_segments(
+        &self,
+        copy: io::Result<Segments>,
+    ) -> io::Result<ReplacedBackend<'_>> {
         let mut writing = self.writing.lock();
         let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
         collected.iter().try_for_each(|batch| segments.write(batch, false))?;
         segments.sync()?;
-        pinned::remove_file(self.path.join(COPYING))?;
+        pinned::remove_file(self.path.join(COPYING_MARKER_FILE))?;
         // No write may reach RocksDB from here on.
-        self.survive(self.lock.sync_all());
+        self.unwrap_or_fail(self.lock.sync_all());
         let store = self.get(META, self.store_row);
         if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
             stub::mark(rocks, self.store_row, store.as_deref());
         }
         let old = std::mem::replace(&mut *self.backend.write(), Backend::Segments(segments.into()));
-        Ok(Replaced { backend: old, store, _stub: self.stub.lock() })
+        Ok(ReplacedBackend { backend: old, store, _stub: self.stub.lock() })
     }
 
     /// Deletes the entries from the replaced RocksDB database. Writes are not blocked, because this
     /// takes many syncs, and its compaction waits for the store's compactions.
-    fn empty(&self, replaced: &Replaced<'_>) {
+    fn clear_old_backend(&self, replaced: &ReplacedBackend<'_>) {
         if let Backend::Rocks(rocks) = &replaced.backend {
             stub::write(rocks, self.store_row, replaced.store.as_deref());
         }
@@ -188,14 +194,14 @@ impl Engine for RaftLog {
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        self.with(|backend| match backend {
+        self.with_backend(|backend| match backend {
             Backend::Rocks(rocks) => {
                 rocks.scan(family, from, to, visit);
                 Ok(())
             }
             Backend::Segments(segments) => match segments.scan(family, (from, to), visit) {
                 // The next start skips the record if the store holds its entries.
-                Err(why) if LOST_RECORD.contains(&why.kind()) => {
+                Err(why) if LOST_RECORD_ERRORS.contains(&why.kind()) => {
                     pinned::check(&self.path)?;
                     let text = format!("record lost in {}: {why}", self.path.display());
                     self.failure.raise_as(Cause::RecordLost.with(text))
@@ -207,15 +213,15 @@ impl Engine for RaftLog {
     }
 
     fn write(&self, batch: Batch) {
-        self.take(batch, false);
+        self.write_batch(batch, false);
     }
 
     fn write_synced(&self, batch: Batch) {
-        self.take(batch, true);
+        self.write_batch(batch, true);
     }
 
     fn flush(&self) {
-        self.change(|backend, _| match backend {
+        self.write_with_backend(|backend, _| match backend {
             Backend::Rocks(rocks) => {
                 rocks.flush();
                 Ok(())
@@ -233,7 +239,7 @@ impl Engine for RaftLog {
 
     fn discard(&self, family: Family, last: &[u8]) {
         assert_eq!(family, ENTRIES, "only entries are discarded");
-        self.change(|backend, collected| {
+        self.write_with_backend(|backend, collected| {
             match backend {
                 // Deleting files now would remove rows that are still being copied.
                 Backend::Rocks(_) if collected.is_some() => {}
@@ -273,7 +279,7 @@ impl Engine for RaftLog {
         matches!(&*self.backend.read_recursive(), Backend::Segments(it) if it.was_torn())
     }
 
-    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         match &*self.backend.read_recursive() {
             Backend::Segments(segments) => return segments.scrub(throttle),
             Backend::Found(_) => return Ok(()),
@@ -314,12 +320,12 @@ impl Engine for RaftLog {
 
     fn upgrade(&self) {
         let copy = match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => self.copy(rocks),
+            Backend::Rocks(rocks) => self.copy_to_segments(rocks),
             Backend::Segments(_) | Backend::Found(_) => return,
         };
-        match self.switch(copy) {
+        match self.switch_to_segments(copy) {
             Ok(replaced) => {
-                self.empty(&replaced);
+                self.clear_old_backend(&replaced);
                 tracing::info!(event = "log_upgraded", "the raft log is kept in segment files");
             }
             Err(error) => {
@@ -339,6 +345,6 @@ pub(super) fn remove_copy(path: &Path) -> io::Result<()> {
         // Segments without the file that marks a copy would count as the log.
         sync_directory(path)?;
     }
-    pinned::remove_file(path.join(COPYING)).ok();
+    pinned::remove_file(path.join(COPYING_MARKER_FILE)).ok();
     Ok(())
 }

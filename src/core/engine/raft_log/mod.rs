@@ -19,5 +19,5 @@ mod stub;
 #[cfg(test)]
 mod tests;
 
-pub use self::guard::Guarded;
+pub use self::guard::LogFileState;
 pub use self::log::RaftLog;

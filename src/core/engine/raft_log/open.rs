@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::log::{Backend, COPYING, RaftLog, remove_copy};
+use super::log::{Backend, COPYING_MARKER_FILE, RaftLog, remove_copy};
 use super::stub::{self, META};
-use crate::engine::durable::{self, Durable};
+use crate::engine::durable::{self, SyncedEndFile};
 use crate::engine::failure::Failure;
-use crate::engine::segments::{self, Found};
+use crate::engine::segments::{self, InspectedSegments};
 use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks_files, wal};
 
 impl RaftLog {
     /// Tells whether a directory has a log, or a part of one.
     pub fn exists(path: &Path) -> bool {
         let has = |name| path.join(name).exists();
-        has(rocks_files::CURRENT) || has(durable::NAME) || segments::exist(path)
+        has(rocks_files::CURRENT) || has(durable::DURABLE_FILE_NAME) || segments::exist(path)
     }
 
     /// Opens the log in a directory, and creates it if there is none. A log with skipped damage (a
@@ -55,18 +55,21 @@ impl RaftLog {
         store_row: &'static [u8],
     ) -> Result<RaftLog, Damage> {
         let lock = rocks_files::lock(path)?;
-        let Durable { sequence, position, stopped, summary } =
-            Durable::read(path).unwrap_or_default();
-        let is_final = stopped.is_some() && stopped == rocks_files::opening(path);
-        let is_copying = path.join(COPYING).exists();
+        let SyncedEndFile { sequence, position, stopped, summary } =
+            SyncedEndFile::read(path).unwrap_or_default();
+        let is_final =
+            stopped.is_some() && stopped == rocks_files::manifest_generation_checksum(path);
+        let is_copying = path.join(COPYING_MARKER_FILE).exists();
         let is_moved = (position.is_some() || segments::exist(path)) && !is_copying;
         let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
         let backend = match (rocks, summary) {
             (Ok(Some(rocks)), _) => Backend::Rocks(rocks.into()),
-            (Ok(None), _) => Backend::Found(Found::read(path, position.as_ref(), is_final)?.into()),
+            (Ok(None), _) => {
+                Backend::Found(InspectedSegments::read(path, position.as_ref(), is_final)?.into())
+            }
             // The log continues in segments: renaming the first segment replaces it atomically.
-            (Err(why), Some(summary)) if is_final && !is_copying && stub::is_about_data(&why) => {
-                Backend::Found(Found::of_summary(path, &summary, &why).into())
+            (Err(why), Some(summary)) if is_final && !is_copying && stub::is_data_loss(&why) => {
+                Backend::Found(InspectedSegments::of_summary(path, &summary, &why).into())
             }
             (Err(why), _) => return Err(why),
         };
@@ -82,12 +85,12 @@ impl RaftLog {
         from: u64,
         visit: &mut dyn FnMut(&dyn Engine),
     ) -> Option<u64> {
-        if !segments::exist(path) || path.join(COPYING).exists() {
+        if !segments::exist(path) || path.join(COPYING_MARKER_FILE).exists() {
             let flaw = wal::first_flaw(path);
             let rocks = Rocks::inspect_without(path, options, flaw.as_slice());
             rocks.iter().filter(|rocks| rocks.verify().is_ok()).for_each(|rocks| visit(rocks));
         }
-        let position = Durable::read(path).and_then(|durable| durable.position);
+        let position = SyncedEndFile::read(path).and_then(|durable| durable.position);
         segments::visit_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
         position.map(|position| position.last_key)
     }
@@ -141,11 +144,11 @@ impl RaftLog {
 fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Rocks>, Damage> {
     let rocks = Rocks::inspect(path, options)?;
     rocks.verify()?;
-    if rocks.get(META, stub::MOVED).is_some() {
+    if rocks.get(META, stub::MOVED_MARKER_KEY).is_some() {
         return Ok(None);
     }
-    if rocks.synced() < synced {
-        let why = format!("it ends at write {}, but {synced} was synced", rocks.synced());
+    if rocks.synced_sequence() < synced {
+        let why = format!("it ends at write {}, but {synced} was synced", rocks.synced_sequence());
         return Err(Damage::Corrupt(format!("{}: synced data is damaged: {why}", path.display())));
     }
     Ok(Some(rocks))

@@ -44,7 +44,7 @@ fn assert_holds(log: &RaftLog, end: u64) {
 
 fn copy(log: &RaftLog) -> io::Result<Segments> {
     let Backend::Rocks(rocks) = &*log.backend.read() else { panic!("it was upgraded") };
-    log.copy(rocks)
+    log.copy_to_segments(rocks)
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn writes_during_the_move_are_kept() {
     append(&log, 0..100);
     let copied = copy(&log);
     append(&log, 100..110);
-    let replaced = log.switch(copied).unwrap();
+    let replaced = log.switch_to_segments(copied).unwrap();
     append(&log, 110..120);
     // As after a crash before RocksDB was emptied.
     drop(replaced);
@@ -163,7 +163,7 @@ fn a_lost_row_of_rocksdb_costs_no_segment_and_is_written_again() {
     drop(log);
     rocks_files::remove_all(folder.path()).unwrap();
     assert_holds(&open(folder.path()), 5);
-    assert!(Rocks::open(folder.path(), LOG).unwrap().get(META, stub::MOVED).is_some());
+    assert!(Rocks::open(folder.path(), LOG).unwrap().get(META, stub::MOVED_MARKER_KEY).is_some());
 }
 
 /// An earlier release appends, truncates and moves the log, and leaves the record as it is.

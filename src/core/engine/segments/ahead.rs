@@ -1,4 +1,5 @@
-//! [`Ahead`]: prepares the space after the last record, so that a sync is one write to the volume.
+//! [`Preallocation`]: prepares the space after the last record, so that a sync is one write to the
+//! volume.
 //!
 //! The first sync of a block must also commit the file system's journal, even if the block is
 //! allocated: three writes, one after the other. So a record that needs new blocks is followed by
@@ -18,7 +19,7 @@ use std::os::unix::fs::FileExt as _;
 
 use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 
-use crate::engine::space::overwrites;
+use crate::engine::space::overwrites_in_place;
 
 /// The minimum size of a preallocation, in bytes.
 const ALLOCATED_BYTES_MIN: usize = 256 << 10;
@@ -29,11 +30,11 @@ const ZEROS_BYTES: usize = 512 << 10;
 const SYNC_BYTES_MAX: usize = 64 << 10;
 /// One page of zeros, the unit in which zeros are written. A larger write makes a large folio,
 /// which the kernel would walk and count as written at each sync.
-const PAGE: [u8; 4096] = [0; 4096];
+const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
 /// Tracks the preallocated and the zero-filled space after the last record of a segment.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Ahead {
+pub(super) struct Preallocation {
     /// The end offset of the last `fallocate` request. `allocated` is that of the last success.
     requested: usize,
     allocated: usize,
@@ -43,15 +44,15 @@ pub(super) struct Ahead {
     sync_bytes: usize,
 }
 
-impl Ahead {
+impl Preallocation {
     /// Returns the state of a file that an earlier process has allocated up to this length.
-    pub(super) fn resumed(length: usize) -> Ahead {
-        Ahead { requested: length, allocated: length, ..Ahead::default() }
+    pub(super) fn resumed(length: usize) -> Preallocation {
+        Preallocation { requested: length, allocated: length, ..Preallocation::default() }
     }
 
     /// Returns the state for the next segment file, which keeps only the average sync size.
-    pub(super) fn of_next(self) -> Ahead {
-        Ahead { sync_bytes: self.sync_bytes, ..Ahead::default() }
+    pub(super) fn for_next_segment(self) -> Preallocation {
+        Preallocation { sync_bytes: self.sync_bytes, ..Preallocation::default() }
     }
 
     /// Allocates space for a record from `start` to `end`, and for later ones up to `limit`.
@@ -61,7 +62,7 @@ impl Ahead {
             let free = fstatvfs(file).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
             let spare = usize::try_from(free / 16).unwrap_or(limit).max(ALLOCATED_BYTES_MIN);
             let wanted = (4 * end).clamp(ALLOCATED_BYTES_MIN, end.saturating_add(spare));
-            self.requested = wanted.next_multiple_of(PAGE.len()).min(limit);
+            self.requested = wanted.next_multiple_of(ZERO_PAGE.len()).min(limit);
             let length = (self.requested - start) as u64;
             // If `fallocate` fails or is unsupported, the file grows with each write.
             if fallocate(file, FallocateFlags::empty(), start as u64, length).is_ok() {
@@ -76,12 +77,12 @@ impl Ahead {
         if end <= self.zeroed || self.sync_bytes > SYNC_BYTES_MAX {
             return;
         }
-        let from = end.next_multiple_of(PAGE.len());
-        self.zeroed = (from + ZEROS_BYTES).min(self.allocated / PAGE.len() * PAGE.len());
-        if from < self.zeroed && overwrites(fstatfs(file)) {
-            let mut pages = (from..self.zeroed).step_by(PAGE.len());
+        let from = end.next_multiple_of(ZERO_PAGE.len());
+        self.zeroed = (from + ZEROS_BYTES).min(self.allocated / ZERO_PAGE.len() * ZERO_PAGE.len());
+        if from < self.zeroed && overwrites_in_place(fstatfs(file)) {
+            let mut pages = (from..self.zeroed).step_by(ZERO_PAGE.len());
             // An error is ignored: the zeros are only an optimization.
-            pages.try_for_each(|at| file.write_all_at(&PAGE, at as u64)).ok();
+            pages.try_for_each(|at| file.write_all_at(&ZERO_PAGE, at as u64)).ok();
         }
     }
 }
@@ -96,12 +97,12 @@ mod tests {
     /// records were written over space that was not fully zeroed.
     fn unprepared(file: &File, bytes: usize) -> usize {
         file.write_all_at(&vec![1; LIMIT], 0).unwrap();
-        let (mut ahead, mut found, mut count) = (Ahead::default(), vec![0; bytes], 0);
+        let (mut ahead, mut found, mut count) = (Preallocation::default(), vec![0; bytes], 0);
         let starts = (0..LIMIT - bytes).step_by(bytes);
         for start in starts.clone() {
             ahead.allocate(file, (start, start + bytes), LIMIT);
             // The kernel clears the rest of a page.
-            let fresh = &mut found[start.next_multiple_of(PAGE.len()) - start..];
+            let fresh = &mut found[start.next_multiple_of(ZERO_PAGE.len()) - start..];
             file.read_exact_at(fresh, (start + bytes - fresh.len()) as u64).unwrap();
             count += usize::from(fresh.contains(&1));
             file.write_all_at(&vec![2; bytes], start as u64).unwrap();
@@ -118,7 +119,7 @@ mod tests {
     fn small_syncs_get_zeros_where_they_help_and_a_flood_gets_none() {
         for parent in [std::env::temp_dir(), "/dev/shm".into()] {
             let file = tempfile::tempfile_in(parent).unwrap();
-            let overwrites = overwrites(fstatfs(&file));
+            let overwrites = overwrites_in_place(fstatfs(&file));
             for bytes in [4096, 4200, 30_001] {
                 let expected = if overwrites { 1..=10 } else { LIMIT / bytes - 1..=LIMIT / bytes };
                 assert!(expected.contains(&unprepared(&file, bytes)), "{bytes}");

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::last::{Kept, Last};
+use super::last::{OpenSegment, SegmentFileState};
 use super::names::{self, SEALED};
 use super::record::{self, PREAMBLE_BYTES, Record};
-use super::rows::Rows;
+use super::rows::RowIndex;
 use super::scan::scan;
 use super::scrub;
-use crate::engine::durable::Position;
+use crate::engine::durable::SyncedPosition;
 use crate::engine::rocks_files::is_shorter;
-use crate::engine::{Batch, Change, Family, Flaw, Throttle, Visit};
+use crate::engine::{Batch, Change, Family, ScrubError, Throttle, Visit};
 use kat_proto::paths::unless_missing;
 
 /// The size of a segment, unless one batch is larger. Disk space is freed in whole segments, and
@@ -27,21 +27,21 @@ pub(in crate::engine) struct Segments {
     pub(super) segment_bytes: usize,
     /// The segment being written. Locked before `rows`, and held during a sync. Readers never wait
     /// for it.
-    last: Mutex<Last>,
-    rows: RwLock<Rows>,
-    /// The first segment number that `guard` checks. The loss of an earlier one is already
-    /// reported.
+    last: Mutex<OpenSegment>,
+    rows: RwLock<RowIndex>,
+    /// The first segment number that `check_lost_files` checks. The loss of an earlier one is
+    /// already reported.
     intact_from: AtomicU64,
 }
 
 impl Segments {
     /// Writes the first segment into a directory that has none.
     pub(in crate::engine) fn create(directory: &Path) -> io::Result<Segments> {
-        let last = Last::create(directory, (1, 0), 1, &Batch::default())?;
-        Ok(Segments::new(directory, last, Rows::default()))
+        let last = OpenSegment::create(directory, (1, 0), 1, &Batch::default())?;
+        Ok(Segments::new(directory, last, RowIndex::default()))
     }
 
-    pub(super) fn new(directory: &Path, last: Last, rows: Rows) -> Segments {
+    pub(super) fn new(directory: &Path, last: OpenSegment, rows: RowIndex) -> Segments {
         Segments {
             directory: directory.to_owned(),
             segment_bytes: SEGMENT_BYTES,
@@ -64,7 +64,11 @@ impl Segments {
         }
         self.rows.write().apply(last.preamble.number, &Record::of(&encoded, batch, marks, start));
         let is_range = |(_, change)| matches!(change, Change::DeleteRange(..));
-        if sync && batch.changes().any(is_range) { self.release(&mut last) } else { Ok(()) }
+        if sync && batch.changes().any(is_range) {
+            self.delete_unused_segments(&mut last)
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes all batches durable.
@@ -77,13 +81,13 @@ impl Segments {
     pub(in crate::engine) fn discard(&self, key: &[u8]) -> io::Result<()> {
         let mut last = self.last.lock();
         self.rows.write().discard(key);
-        self.release(&mut last)
+        self.delete_unused_segments(&mut last)
     }
 
     /// Deletes the segments that hold no live entry. A synced record first names the oldest needed
     /// segment: a power cut may undo any deletion, and a lost file must not look like a deleted
     /// one.
-    fn release(&self, last: &mut Last) -> io::Result<()> {
+    fn delete_unused_segments(&self, last: &mut OpenSegment) -> io::Result<()> {
         let oldest = self.rows.read().oldest().unwrap_or(last.preamble.number);
         if oldest == last.marks.oldest {
             return Ok(());
@@ -95,16 +99,16 @@ impl Segments {
         names::remove_before(&self.directory, oldest)
     }
 
-    fn begin_segment(&self, last: &mut Last) -> io::Result<()> {
+    fn begin_segment(&self, last: &mut OpenSegment) -> io::Result<()> {
         last.sync()?;
-        last.keep(&self.directory)?;
+        last.check_and_restore(&self.directory)?;
         let (number, head) = (last.preamble.number, self.rows.read().head());
         let mut next =
-            Last::begin(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
-        next.follow(last, self.segment_bytes);
+            OpenSegment::begin(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
+        next.preallocate_like(last, self.segment_bytes);
         next.publish(&self.directory)?;
         *last = next;
-        // The next call of `guard` reports a missing file.
+        // The next call of `check_lost_files` reports a missing file.
         unless_missing(names::seal(&self.directory, number))
     }
 
@@ -118,42 +122,43 @@ impl Segments {
         range: (&[u8], Option<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
-        let restore = || self.last.lock().keep(&self.directory).map(drop);
+        let restore = || self.last.lock().check_and_restore(&self.directory).map(drop);
         scan((&self.directory, &self.rows), family, range, visit, &restore)
     }
 
     /// Returns the synced end of the log. Its last key and metadata rows may come from later,
     /// unsynced batches.
-    pub(in crate::engine) fn position(&self) -> Position {
+    pub(in crate::engine) fn position(&self) -> SyncedPosition {
         let last = self.last.lock();
         let rows = self.rows.read();
-        Position {
+        SyncedPosition {
             segment: last.preamble.number,
             salt: last.preamble.salt,
-            end: record::short(last.marks.synced),
+            end: record::to_u32(last.marks.synced),
             last_key: rows.last_key().unwrap_or(0),
-            small: rows.all_small(),
+            small: rows.metadata_rows(),
         }
     }
 
     /// Checks for segments that another program has deleted or emptied, and ensures that later
     /// batches and the metadata rows reach a file. Returns whether records were lost.
-    pub(in crate::engine) fn guard(&self) -> io::Result<bool> {
+    pub(in crate::engine) fn check_lost_files(&self) -> io::Result<bool> {
         let mut last = self.last.lock();
-        let kept = last.keep(&self.directory)?;
-        if kept == Kept::Emptied {
+        let kept = last.check_and_restore(&self.directory)?;
+        if kept == SegmentFileState::Emptied {
             self.begin_segment(&mut last)?;
         }
         let (oldest, end) = (last.marks.oldest, last.preamble.number);
         drop(last);
         let is_lost = |number: &u64| {
             let path = names::path(&self.directory, *number, SEALED);
-            is_shorter(&path, PREAMBLE_BYTES as u64) || (kept == Kept::Emptied && number + 1 == end)
+            is_shorter(&path, PREAMBLE_BYTES as u64)
+                || (kept == SegmentFileState::Emptied && number + 1 == end)
         };
         let lost = (oldest.max(self.intact_from.load(Ordering::Relaxed))..end).rfind(is_lost);
-        // The missing segment may have been deleted by `release` meanwhile.
+        // The missing segment may have been deleted by `delete_unused_segments` meanwhile.
         let Some(lost) = lost.filter(|lost| *lost >= self.last.lock().marks.oldest) else {
-            return Ok(kept != Kept::Whole);
+            return Ok(kept != SegmentFileState::Whole);
         };
         self.intact_from.store(lost + 1, Ordering::Relaxed);
         let file = names::path(&self.directory, lost, "*").display().to_string();
@@ -166,7 +171,7 @@ impl Segments {
     /// Verifies all synced records on disk, newest segment first, and stops at the first damage: a
     /// discard that deletes that segment also deletes the earlier ones. If the last segment is
     /// damaged, the log continues in a new segment.
-    pub(in crate::engine) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    pub(in crate::engine) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         let (newest, mut end) = {
             let last = self.last.lock();
             (last.preamble.number, last.marks.synced)
@@ -175,9 +180,9 @@ impl Segments {
         for number in (0..=newest).rev().take_while(is_needed) {
             match scrub::check(&self.directory, (number, end), number == newest, throttle) {
                 Ok(preamble) => end = usize::try_from(preamble.previous_end).unwrap_or(usize::MAX),
-                // The segment was deleted by `release` meanwhile.
+                // The segment was deleted by `delete_unused_segments` meanwhile.
                 Err(_) if !is_needed(&number) => break,
-                Err(Flaw::Damaged(why)) => return Err(self.isolate(number, why)),
+                Err(ScrubError::Damaged(why)) => return Err(self.isolate(number, why)),
                 Err(flaw) => return Err(flaw),
             }
         }
@@ -186,15 +191,15 @@ impl Segments {
 
     /// Ensures that no more records are appended to a damaged segment, and returns the scrub's
     /// error.
-    fn isolate(&self, number: u64, why: String) -> Flaw {
+    fn isolate(&self, number: u64, why: String) -> ScrubError {
         let mut last = self.last.lock();
         let is_last = last.preamble.number == number;
         let sealed = if is_last { self.begin_segment(&mut last) } else { Ok(()) };
         // The damaged segment may hold no entries, and can then be deleted at once.
-        if let Err(error) = sealed.and_then(|()| self.release(&mut last)) {
-            return Flaw::Damaged(format!("{why}; {error}"));
+        if let Err(error) = sealed.and_then(|()| self.delete_unused_segments(&mut last)) {
+            return ScrubError::Damaged(format!("{why}; {error}"));
         }
-        Flaw::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
+        ScrubError::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
     }
 
     /// Returns whether a torn write was removed from the last segment at startup.

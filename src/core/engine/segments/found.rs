@@ -1,4 +1,5 @@
-//! [`Found`]: the segments of a directory as a start finds them, before any file is changed.
+//! [`InspectedSegments`]: the segments of a directory as a start finds them, before any file is
+//! changed.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -7,35 +8,35 @@ use std::path::{Path, PathBuf};
 use parking_lot::RwLock;
 
 use super::files::Segments;
-use super::last::Last;
+use super::last::OpenSegment;
 use super::names;
-use super::record::{self, LARGE, Marks, Record};
-use super::recovery::{Read, Recovered, recover};
-use super::rows::Rows;
-use super::salvage::{Salvaged, skip_damage};
+use super::record::{self, ENTRIES_FAMILY, Record, SyncMarks};
+use super::recovery::{RecoveredLog, SegmentSummary, recover};
+use super::rows::RowIndex;
+use super::salvage::{SalvagedLog, skip_damage};
 use super::scan::scan;
-use crate::engine::durable::Position;
+use crate::engine::durable::SyncedPosition;
 use crate::engine::synced::sync_directory;
 use crate::engine::{Batch, Damage, Family, Gap, Visit};
 
 /// Bytes of rows that are copied in one batch.
-const COPIED_BYTES: usize = 1 << 20;
+const COPY_BATCH_BYTES: usize = 1 << 20;
 
 /// The raft log's segments as inspected at startup: readable, but not yet writable.
-pub(in crate::engine) struct Found {
+pub(in crate::engine) struct InspectedSegments {
     directory: PathBuf,
-    rows: RwLock<Rows>,
+    rows: RwLock<RowIndex>,
     state: State,
 }
 
 enum State {
     /// All synced records are valid.
-    Whole { last: Read, bytes: Vec<u8>, unsealed: Vec<u64> },
+    Whole { last: SegmentSummary, bytes: Vec<u8>, unsealed: Vec<u64> },
     /// Damage was skipped, in the segments up to `newest`.
     Damaged { newest: u64, gap: Gap },
 }
 
-impl Found {
+impl InspectedSegments {
     /// Reads the segments of a directory. They were synced at least up to `position`, and end there
     /// if `is_final`.
     ///
@@ -43,11 +44,11 @@ impl Found {
     /// Damage that hides the metadata rows or the end of the log, or an I/O error.
     pub(in crate::engine) fn read(
         directory: &Path,
-        position: Option<&Position>,
+        position: Option<&SyncedPosition>,
         is_final: bool,
-    ) -> Result<Found, Damage> {
+    ) -> Result<InspectedSegments, Damage> {
         let (rows, state) = match recover(directory, position) {
-            Ok(Recovered { rows, last, bytes, unsealed }) => {
+            Ok(RecoveredLog { rows, last, bytes, unsealed }) => {
                 names::check_unique(directory, last.marks.oldest)?;
                 (rows, State::Whole { last, bytes, unsealed })
             }
@@ -55,25 +56,25 @@ impl Found {
                 let Some(salvaged) = skip_damage(directory, position, is_final) else {
                     return Err(damage);
                 };
-                let Salvaged { rows, newest, last_key } = salvaged;
+                let SalvagedLog { rows, newest, last_key } = salvaged;
                 (rows, State::Damaged { newest, gap: Gap { last_key, damage: damage.to_string() } })
             }
         };
-        Ok(Found { directory: directory.to_owned(), rows: RwLock::new(rows), state })
+        Ok(InspectedSegments { directory: directory.to_owned(), rows: RwLock::new(rows), state })
     }
 
     /// Builds a substitute for a damaged log that is still on RocksDB, from the metadata rows and
     /// the last key that its clean shutdown recorded.
     pub(in crate::engine) fn of_summary(
         directory: &Path,
-        summary: &Position,
+        summary: &SyncedPosition,
         damage: &Damage,
-    ) -> Found {
-        let mut rows = Rows::default();
-        rows.set_small(&summary.small);
+    ) -> InspectedSegments {
+        let mut rows = RowIndex::default();
+        rows.set_metadata_rows(&summary.small);
         let gap = Gap { last_key: summary.last_key, damage: damage.to_string() };
         let state = State::Damaged { newest: 0, gap };
-        Found { directory: directory.to_owned(), rows: RwLock::new(rows), state }
+        InspectedSegments { directory: directory.to_owned(), rows: RwLock::new(rows), state }
     }
 
     pub(in crate::engine) fn gap(&self) -> Option<Gap> {
@@ -99,7 +100,7 @@ impl Found {
         let directory = &*self.directory;
         match &self.state {
             State::Whole { last, bytes, unsealed } => {
-                let last = Last::resume(directory, last, bytes)?;
+                let last = OpenSegment::resume(directory, last, bytes)?;
                 // A killed process may have left the name of the last segment unsynced.
                 sync_directory(directory)?;
                 unsealed.iter().try_for_each(|number| names::seal(directory, *number))?;
@@ -115,7 +116,8 @@ impl Found {
                 self.rewrite(newest + 1, batch)?;
                 let text = "dropped damaged records of the raft log; the store holds their entries";
                 tracing::warn!(event = "log_damage_skipped", damage = gap.damage, "{text}");
-                let found = Found::read(directory, None, false).map_err(io::Error::other)?;
+                let found =
+                    InspectedSegments::read(directory, None, false).map_err(io::Error::other)?;
                 if let Some(gap) = found.gap() {
                     return Err(io::Error::other(gap.damage));
                 }
@@ -127,14 +129,15 @@ impl Found {
     /// Applies `batch`, and writes the remaining rows into one new segment that needs no earlier
     /// one. Renaming that segment is the commit point.
     fn rewrite(&self, number: u64, batch: &Batch) -> io::Result<()> {
-        let marks = Marks { synced: 0, oldest: number };
+        let marks = SyncMarks { synced: 0, oldest: number };
         let encoded = record::encode(batch, marks, 0, 0);
         self.rows.write().apply(number, &Record::of(&encoded, batch, marks, 0));
-        let mut last = Last::begin(&self.directory, (number, 0), number, &self.rows.read().head())?;
+        let mut last =
+            OpenSegment::begin(&self.directory, (number, 0), number, &self.rows.read().head())?;
         let (mut copied, mut written) = (Batch::default(), Ok(()));
-        self.scan(LARGE, (&[], None), &mut |key, value| {
-            copied.put(LARGE, key, value);
-            if copied.bytes() >= COPIED_BYTES {
+        self.scan(ENTRIES_FAMILY, (&[], None), &mut |key, value| {
+            copied.put(ENTRIES_FAMILY, key, value);
+            if copied.bytes() >= COPY_BATCH_BYTES {
                 written = last.append(&std::mem::take(&mut copied), 0).map(drop);
             }
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -1,33 +1,33 @@
-//! [`Last`]: the segment that is being written.
+//! [`OpenSegment`]: the segment that is being written.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use super::ahead::Ahead;
-use super::names::{self, NEW, OPEN};
-use super::record::{self, END, Marks, PREAMBLE_BYTES, Preamble};
-use super::recovery::Read;
+use super::ahead::Preallocation;
+use super::names::{self, OPEN_EXTENSION, TEMPORARY_NAME};
+use super::record::{self, PREAMBLE_BYTES, Preamble, RECORD_END, SyncMarks};
+use super::recovery::SegmentSummary;
 use crate::engine::pinned;
 use crate::engine::{Batch, synced};
 
 /// The open segment that records are appended to. The file offset always equals `end`.
-pub(super) struct Last {
+pub(super) struct OpenSegment {
     file: File,
     pub(super) preamble: Preamble,
-    pub(super) marks: Marks,
+    pub(super) marks: SyncMarks,
     pub(super) end: usize,
-    ahead: Ahead,
-    /// The value of `end` when [`Last::keep`] last found the file intact.
+    ahead: Preallocation,
+    /// The value of `end` when [`OpenSegment::check_and_restore`] last found the file intact.
     checked: usize,
     /// Whether a torn write was removed from this segment at startup.
     pub(super) was_torn: bool,
 }
 
-/// The state of the open segment's file, after [`Last::keep`] has checked it.
+/// The state of the open segment's file, after [`OpenSegment::check_and_restore`] has checked it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum SegmentFileState {
     /// The file exists under its name, with all of its records.
     Whole,
     /// The file was deleted, and no copy can be written now.
@@ -36,7 +36,7 @@ pub(super) enum Kept {
     Emptied,
 }
 
-impl Last {
+impl OpenSegment {
     /// Writes a new segment whose first record is `head`, and makes it durable under its final
     /// name.
     pub(super) fn create(
@@ -44,26 +44,27 @@ impl Last {
         place: (u64, usize),
         oldest: u64,
         head: &Batch,
-    ) -> io::Result<Last> {
-        let mut last = Last::begin(directory, place, oldest, head)?;
+    ) -> io::Result<OpenSegment> {
+        let mut last = OpenSegment::begin(directory, place, oldest, head)?;
         last.publish(directory).map(|()| last)
     }
 
     /// Writes a new segment whose first record is `head`, under a temporary name until
-    /// [`Last::publish`].
+    /// [`OpenSegment::publish`].
     pub(super) fn begin(
         directory: &Path,
         (number, previous_end): (u64, usize),
         oldest: u64,
         head: &Batch,
-    ) -> io::Result<Last> {
+    ) -> io::Result<OpenSegment> {
         let salt = getrandom::u32().expect("the system has random numbers");
         let preamble = Preamble { number, previous_end: previous_end as u64, salt };
         let mut file = create_new(directory)?;
         file.write_all(&preamble.encode())?;
-        let marks = Marks { synced: 0, oldest };
-        let (end, ahead) = (PREAMBLE_BYTES, Ahead::default());
-        let mut last = Last { file, preamble, marks, end, ahead, checked: 0, was_torn: false };
+        let marks = SyncMarks { synced: 0, oldest };
+        let (end, ahead) = (PREAMBLE_BYTES, Preallocation::default());
+        let mut last =
+            OpenSegment { file, preamble, marks, end, ahead, checked: 0, was_torn: false };
         last.append(head, 0)?;
         last.checked = last.end;
         Ok(last)
@@ -71,21 +72,28 @@ impl Last {
 
     /// Preallocates space, and inherits the previous segment's average sync size, so that the first
     /// sync also writes the zeros.
-    pub(super) fn follow(&mut self, previous: &Last, limit: usize) {
-        self.ahead = previous.ahead.of_next();
+    pub(super) fn preallocate_like(&mut self, previous: &OpenSegment, limit: usize) {
+        self.ahead = previous.ahead.for_next_segment();
         self.ahead.allocate(&self.file, (self.end, self.end), limit);
     }
 
     /// Syncs a new segment, and durably renames it to its final name.
     pub(super) fn publish(&mut self, directory: &Path) -> io::Result<()> {
         self.sync()?;
-        synced::rename(&directory.join(NEW), &names::path(directory, self.preamble.number, OPEN))
+        synced::rename(
+            &directory.join(TEMPORARY_NAME),
+            &names::path(directory, self.preamble.number, OPEN_EXTENSION),
+        )
     }
 
     /// Reopens a segment for appending after its last valid record, and truncates a torn write.
-    pub(super) fn resume(directory: &Path, read: &Read, bytes: &[u8]) -> io::Result<Last> {
-        let &Read { preamble, marks, end, is_torn } = read;
-        let path = names::path(directory, preamble.number, OPEN);
+    pub(super) fn resume(
+        directory: &Path,
+        read: &SegmentSummary,
+        bytes: &[u8],
+    ) -> io::Result<OpenSegment> {
+        let &SegmentSummary { preamble, marks, end, is_torn } = read;
+        let path = names::path(directory, preamble.number, OPEN_EXTENSION);
         let mut file = pinned::open(&path, |it| it.read(true))?;
         if is_torn {
             file.set_len(end as u64)?;
@@ -98,9 +106,9 @@ impl Last {
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
         file.sync_all()?;
-        let ahead = Ahead::resumed(if is_torn { end } else { bytes.len() });
-        let marks = Marks { synced: end, ..marks };
-        Ok(Last { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
+        let ahead = Preallocation::resumed(if is_torn { end } else { bytes.len() });
+        let marks = SyncMarks { synced: end, ..marks };
+        Ok(OpenSegment { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
     }
 
     /// Appends a batch as a record, and returns the record's header and row table. Space is
@@ -109,7 +117,7 @@ impl Last {
         let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
         let end = self.end + record::length(batch);
         self.ahead.allocate(&self.file, (self.end, end), limit);
-        let mut parts = [&encoded[..], &batch.bytes, &END].map(IoSlice::new);
+        let mut parts = [&encoded[..], &batch.bytes, &RECORD_END].map(IoSlice::new);
         let mut parts = &mut parts[..];
         while !parts.is_empty() {
             match self.file.write_vectored(parts) {
@@ -134,37 +142,38 @@ impl Last {
 
     /// Checks the file, and rewrites it if another program has deleted it. Jobs that clean up text
     /// logs match its `.log` extension, and earlier releases accept no other extension.
-    pub(super) fn keep(&mut self, directory: &Path) -> io::Result<Kept> {
+    pub(super) fn check_and_restore(&mut self, directory: &Path) -> io::Result<SegmentFileState> {
         let own = self.file.metadata()?;
         if own.len() < self.end as u64 || !self.has_checked_bytes()? {
-            return Ok(Kept::Emptied);
+            return Ok(SegmentFileState::Emptied);
         }
         self.checked = self.end;
-        let path = names::path(directory, self.preamble.number, OPEN);
+        let path = names::path(directory, self.preamble.number, OPEN_EXTENSION);
         let is_named = match path.metadata() {
             Ok(found) => (found.dev(), found.ino()) == (own.dev(), own.ino()),
             Err(why) => why.kind() != io::ErrorKind::NotFound,
         };
         if is_named {
-            return Ok(Kept::Whole);
+            return Ok(SegmentFileState::Whole);
         }
         pinned::check(directory)?;
         let file = path.display().to_string();
         match self.copy(directory) {
             Ok(copy) => {
-                (self.file, self.ahead, self.marks.synced) = (copy, self.ahead.of_next(), self.end);
+                (self.file, self.ahead, self.marks.synced) =
+                    (copy, self.ahead.for_next_segment(), self.end);
             }
             Err(error) => {
-                pinned::remove_file(directory.join(NEW)).ok();
+                pinned::remove_file(directory.join(TEMPORARY_NAME)).ok();
                 let text = "another program has deleted a file of the raft log; cannot restore it";
                 tracing::error!(event = "log_file_lost", file, %error, "{text}");
-                return Ok(Kept::Unnamed);
+                return Ok(SegmentFileState::Unnamed);
             }
         }
         self.publish(directory)?;
         let text = "another program has deleted a file of the raft log; restored it";
         tracing::warn!(event = "log_file_restored", file, "{text}");
-        Ok(Kept::Whole)
+        Ok(SegmentFileState::Whole)
     }
 
     /// Returns whether the preamble and the last byte of the previous check are still in the file.
@@ -174,7 +183,7 @@ impl Last {
         let read = self.file.read_exact_at(&mut preamble, 0);
         match read.and_then(|()| self.file.read_exact_at(&mut end, self.checked as u64 - 1)) {
             Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            read => read.map(|()| preamble[..] == self.preamble.encode() && end == END),
+            read => read.map(|()| preamble[..] == self.preamble.encode() && end == RECORD_END),
         }
     }
 
@@ -192,5 +201,5 @@ fn create_new(directory: &Path) -> io::Result<File> {
     if !directory.exists() {
         pinned::create_dir_all(directory)?;
     }
-    pinned::open(&directory.join(NEW), |it| it.read(true).create(true).truncate(true))
+    pinned::open(&directory.join(TEMPORARY_NAME), |it| it.read(true).create(true).truncate(true))
 }

@@ -35,7 +35,7 @@ mod scrub;
 mod tests;
 
 pub(super) use self::files::Segments;
-pub(super) use self::found::Found;
+pub(super) use self::found::InspectedSegments;
 pub use self::names::SEALED;
 pub(super) use self::names::{exist, remove_all};
 pub(super) use self::salvage::visit_runs;

@@ -9,9 +9,9 @@ use crate::engine::{Damage, pinned};
 /// The extension of a segment that is never written again.
 pub const SEALED: &str = "sealed";
 /// The extension of the last segment.
-pub(super) const OPEN: &str = "log";
+pub(super) const OPEN_EXTENSION: &str = "log";
 /// The temporary file name of a new segment, until its first record is durable.
-pub(super) const NEW: &str = "segment.new";
+pub(super) const TEMPORARY_NAME: &str = "segment.new";
 
 pub(super) fn path(directory: &Path, number: u64, extension: &str) -> PathBuf {
     directory.join(format!("segment-{number:010}.{extension}"))
@@ -23,7 +23,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()?.strip_prefix("segment-"));
-        if let Some((number, SEALED | OPEN)) = name.and_then(|name| name.split_once('.'))
+        if let Some((number, SEALED | OPEN_EXTENSION)) = name.and_then(|name| name.split_once('.'))
             && let Ok(number) = number.parse()
         {
             found.push((number, path));
@@ -45,7 +45,7 @@ pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> 
 
 /// Returns whether a path has the extension of an open (not yet sealed) segment.
 pub(super) fn is_open(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == OPEN)
+    path.extension().is_some_and(|extension| extension == OPEN_EXTENSION)
 }
 
 /// Tells whether a directory has any segment.
@@ -56,12 +56,12 @@ pub(in crate::engine) fn exist(directory: &Path) -> bool {
 /// Renames a segment to its sealed name, once its successor is durable. So if the last file is
 /// sealed, a segment is missing.
 pub(super) fn seal(directory: &Path, number: u64) -> io::Result<()> {
-    pinned::rename(path(directory, number, OPEN), path(directory, number, SEALED))
+    pinned::rename(path(directory, number, OPEN_EXTENSION), path(directory, number, SEALED))
 }
 
 /// Opens a segment for reading, also while it is renamed.
 pub(super) fn open(directory: &Path, number: u64) -> io::Result<File> {
-    match File::open(path(directory, number, OPEN)) {
+    match File::open(path(directory, number, OPEN_EXTENSION)) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {
             File::open(path(directory, number, SEALED))
         }
@@ -77,6 +77,6 @@ pub(super) fn remove_before(directory: &Path, end: u64) -> io::Result<()> {
 
 /// Deletes all segments of a directory.
 pub(in crate::engine) fn remove_all(directory: &Path) -> io::Result<()> {
-    pinned::remove_file(directory.join(NEW)).ok();
+    pinned::remove_file(directory.join(TEMPORARY_NAME)).ok();
     remove_before(directory, u64::MAX)
 }

@@ -22,7 +22,7 @@ use crate::engine::{Batch, Change, Family};
 const MAGIC: &[u8; 8] = b"kat-log1";
 const TAG: &[u8; 4] = b"\xa5kat";
 /// The last byte of a record. It is not zero, so that a record which ends in zeros is incomplete.
-pub(super) const END: [u8; 1] = [0xa5];
+pub(super) const RECORD_END: [u8; 1] = [0xa5];
 
 pub(super) const PREAMBLE_BYTES: usize = 32;
 pub(super) const HEADER_BYTES: usize = 32;
@@ -33,7 +33,7 @@ const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
 /// The column family of the raft entries, whose rows are read from disk instead of kept in memory.
-pub(super) const LARGE: Family = Family(0);
+pub(super) const ENTRIES_FAMILY: Family = Family(0);
 
 /// The fixed-size header at the start of a segment file.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,8 @@ impl Preamble {
     /// Reads the preamble of a segment, which must have this number.
     pub(super) fn of(segment: &[u8], number: u64) -> Option<Preamble> {
         let bytes = segment.get(..PREAMBLE_BYTES)?;
-        let preamble = Preamble { number, previous_end: long(bytes, 16), salt: word(bytes, 24) };
+        let preamble =
+            Preamble { number, previous_end: u64_at(bytes, 16), salt: u32_at(bytes, 24) };
         (preamble.encode() == bytes).then_some(preamble)
     }
 }
@@ -64,14 +65,14 @@ impl Preamble {
 /// The log's state as each record header stores it: the offset up to which the segment was synced,
 /// and the number of the oldest segment that is still needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Marks {
+pub(super) struct SyncMarks {
     pub(super) synced: usize,
     pub(super) oldest: u64,
 }
 
 /// One batch as stored in a segment, with valid checksums.
 pub(super) struct Record<'a> {
-    pub(super) marks: Marks,
+    pub(super) marks: SyncMarks,
     /// The record's byte offset in the segment.
     pub(super) start: usize,
     table: &'a [u8],
@@ -88,7 +89,7 @@ pub(super) struct Row<'a> {
 }
 
 /// Encodes the header and the row table of a batch's record. The batch's bytes follow as the data.
-pub(super) fn encode(batch: &Batch, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
+pub(super) fn encode(batch: &Batch, marks: SyncMarks, salt: u32, start: usize) -> Vec<u8> {
     let mut table = Vec::with_capacity(batch.len() * ROW_BYTES);
     for (family, change) in batch.changes() {
         let (kind, first, second) = match change {
@@ -100,18 +101,24 @@ pub(super) fn encode(batch: &Batch, marks: Marks, salt: u32, start: usize) -> Ve
         table.extend([kind, family.0]);
         let checksum = crc32c_append(crc32c(first), second);
         table.extend(
-            [short(first.len()), short(second.len()), checksum].map(u32::to_le_bytes).concat(),
+            [to_u32(first.len()), to_u32(second.len()), checksum].map(u32::to_le_bytes).concat(),
         );
     }
     frame(&table, batch.bytes(), marks, salt, start)
 }
 
 /// Encodes a record's header, followed by its row `table`. `data` is the data's length in bytes.
-pub(super) fn frame(table: &[u8], data: usize, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
+pub(super) fn frame(
+    table: &[u8],
+    data: usize,
+    marks: SyncMarks,
+    salt: u32,
+    start: usize,
+) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + table.len());
     bytes.extend(TAG);
     for number in [table.len() / ROW_BYTES, data, marks.synced] {
-        bytes.extend(short(number).to_le_bytes());
+        bytes.extend(to_u32(number).to_le_bytes());
     }
     bytes.extend(marks.oldest.to_le_bytes());
     bytes.extend(crc32c(table).to_le_bytes());
@@ -122,15 +129,15 @@ pub(super) fn frame(table: &[u8], data: usize, marks: Marks, salt: u32, start: u
 
 /// Returns the size of a batch's record, in bytes.
 pub(super) fn length(batch: &Batch) -> usize {
-    HEADER_BYTES + batch.len() * ROW_BYTES + batch.bytes() + END.len()
+    HEADER_BYTES + batch.len() * ROW_BYTES + batch.bytes() + RECORD_END.len()
 }
 
 /// Returns the marks of the record header at offset `start`, if a valid header is there.
-pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<Marks> {
+pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<SyncMarks> {
     let header = segment.get(start..)?.get(..HEADER_BYTES)?;
-    let is_valid =
-        header.starts_with(TAG) && word(header, 28) == header_checksum(&header[..28], salt, start);
-    is_valid.then(|| Marks { synced: word(header, 12) as usize, oldest: long(header, 16) })
+    let is_valid = header.starts_with(TAG)
+        && u32_at(header, 28) == header_checksum(&header[..28], salt, start);
+    is_valid.then(|| SyncMarks { synced: u32_at(header, 12) as usize, oldest: u64_at(header, 16) })
 }
 
 impl<'a> Record<'a> {
@@ -138,7 +145,7 @@ impl<'a> Record<'a> {
     pub(super) fn of(
         encoded: &'a [u8],
         batch: &'a Batch,
-        marks: Marks,
+        marks: SyncMarks,
         start: usize,
     ) -> Record<'a> {
         Record { marks, start, table: &encoded[HEADER_BYTES..], data: &batch.bytes }
@@ -151,37 +158,40 @@ impl<'a> Record<'a> {
     pub(super) fn decode(segment: &'a [u8], salt: u32, start: usize) -> Result<Self, Range<usize>> {
         let table_at = start + HEADER_BYTES;
         let marks = marks_at(segment, salt, start).ok_or(start..table_at)?;
-        let data_at = table_at + word(segment, start + 4) as usize * ROW_BYTES;
-        let end_at = data_at + word(segment, start + 8) as usize;
+        let data_at = table_at + u32_at(segment, start + 4) as usize * ROW_BYTES;
+        let end_at = data_at + u32_at(segment, start + 8) as usize;
         let table = segment.get(table_at..data_at);
-        let table = table.filter(|table| crc32c(table) == word(segment, start + 24));
+        let table = table.filter(|table| crc32c(table) == u32_at(segment, start + 24));
         let table = table.ok_or(table_at..data_at)?;
         let mut at = data_at;
         for row in table.as_chunks::<ROW_BYTES>().0 {
-            let (first, second) = (word(row, 2) as usize, word(row, 6) as usize);
+            let (first, second) = (u32_at(row, 2) as usize, u32_at(row, 6) as usize);
             let place = at..at + first + second;
             if place.end > end_at || !is_valid(row[0], Family(row[1]), first) {
                 return Err(table_at..data_at);
             }
             at = place.end;
-            segment.get(place.clone()).filter(|data| crc32c(data) == word(row, 10)).ok_or(place)?;
+            segment
+                .get(place.clone())
+                .filter(|data| crc32c(data) == u32_at(row, 10))
+                .ok_or(place)?;
         }
-        if at != end_at || segment.get(end_at) != END.first() {
-            return Err(end_at..end_at + END.len());
+        if at != end_at || segment.get(end_at) != RECORD_END.first() {
+            return Err(end_at..end_at + RECORD_END.len());
         }
         Ok(Record { marks, start, table, data: &segment[data_at..end_at] })
     }
 
     /// Returns the position after the record.
     pub(super) fn end(&self) -> usize {
-        self.start + HEADER_BYTES + self.table.len() + self.data.len() + END.len()
+        self.start + HEADER_BYTES + self.table.len() + self.data.len() + RECORD_END.len()
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row<'a>> {
         let (mut rest, mut at) = (self.data, self.start + HEADER_BYTES + self.table.len());
         self.table.as_chunks::<ROW_BYTES>().0.iter().map(move |row| {
-            let (first, after) = rest.split_at(word(row, 2) as usize);
-            let (second, after) = after.split_at(word(row, 6) as usize);
+            let (first, after) = rest.split_at(u32_at(row, 2) as usize);
+            let (second, after) = after.split_at(u32_at(row, 6) as usize);
             let place = at..at + first.len() + second.len();
             (rest, at) = (after, place.end);
             let change = match row[0] {
@@ -189,13 +199,14 @@ impl<'a> Record<'a> {
                 DELETE => Change::Delete(first),
                 _ => Change::DeleteRange(first, second),
             };
-            Row { family: Family(row[1]), change, place, checksum: word(row, 10) }
+            Row { family: Family(row[1]), change, place, checksum: u32_at(row, 10) }
         })
     }
 }
 
 fn is_valid(kind: u8, family: Family, key_bytes: usize) -> bool {
-    matches!(kind, DELETE | DELETE_RANGE) || kind == PUT && (family != LARGE || key_bytes == 8)
+    matches!(kind, DELETE | DELETE_RANGE)
+        || kind == PUT && (family != ENTRIES_FAMILY || key_bytes == 8)
 }
 
 fn header_checksum(header: &[u8], salt: u32, start: usize) -> u32 {
@@ -203,14 +214,14 @@ fn header_checksum(header: &[u8], salt: u32, start: usize) -> u32 {
 }
 
 /// Converts a length or an offset to the `u32` that the format stores.
-pub(super) fn short(number: usize) -> u32 {
+pub(super) fn to_u32(number: usize) -> u32 {
     u32::try_from(number).expect("a batch is far smaller than 4 GiB")
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
 }
 
-fn long(bytes: &[u8], at: usize) -> u64 {
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
 }

@@ -18,18 +18,18 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::names::{self, is_open};
-use super::record::{Marks, PREAMBLE_BYTES, Preamble, Record, marks_at};
-use super::rows::Rows;
+use super::record::{PREAMBLE_BYTES, Preamble, Record, SyncMarks, marks_at};
+use super::rows::RowIndex;
 use crate::engine::Damage;
-use crate::engine::durable::Position;
+use crate::engine::durable::SyncedPosition;
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The contents of an undamaged log's segments, as read at startup.
-pub(super) struct Recovered {
-    pub(super) rows: Rows,
+pub(super) struct RecoveredLog {
+    pub(super) rows: RowIndex,
     /// The result of reading the last segment. `bytes` is that segment's contents.
-    pub(super) last: Read,
+    pub(super) last: SegmentSummary,
     pub(super) bytes: Vec<u8>,
     /// The numbers of earlier segments that are needed, but were not yet renamed to `.sealed`.
     pub(super) unsealed: Vec<u64>,
@@ -37,10 +37,10 @@ pub(super) struct Recovered {
 
 /// The result of reading one segment, apart from its rows.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(super) struct SegmentSummary {
     pub(super) preamble: Preamble,
     /// The marks of the last valid record.
-    pub(super) marks: Marks,
+    pub(super) marks: SyncMarks,
     /// The byte offset at which the last valid record ends.
     pub(super) end: usize,
     /// Whether a torn write follows the last valid record.
@@ -51,7 +51,10 @@ pub(super) struct Read {
 ///
 /// # Errors
 /// A segment is missing or damaged, or an I/O error occurs.
-pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<Recovered, Damage> {
+pub(super) fn recover(
+    directory: &Path,
+    position: Option<&SyncedPosition>,
+) -> Result<RecoveredLog, Damage> {
     let io = |path: &Path, why| Damage::Io(format!("{}: {why}", path.display()));
     let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
     let missing = |number| corrupt(&names::path(directory, number, "*"), "the file is missing");
@@ -68,7 +71,8 @@ pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<R
         let why = format!("synced data is damaged at byte {} of {synced}", last.end);
         return Err(corrupt(path, &why));
     }
-    let (mut rows, mut unsealed, mut before) = (Rows::default(), Vec::new(), None::<(Read, &Path)>);
+    let (mut rows, mut unsealed, mut before) =
+        (RowIndex::default(), Vec::new(), None::<(SegmentSummary, &Path)>);
     for wanted in last.marks.oldest.min(*number)..=*number {
         let found = files.binary_search_by_key(&wanted, |(number, _)| *number);
         let path = &files[found.map_err(|_at| missing(wanted))?].1;
@@ -78,7 +82,7 @@ pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<R
             rows.apply(wanted, record);
         });
         let segment = segment.map_err(|why| corrupt(path, &why))?;
-        if let Some((Read { end, .. }, path)) = before
+        if let Some((SegmentSummary { end, .. }, path)) = before
             && end as u64 != segment.preamble.previous_end
         {
             return Err(corrupt(path, &format!("synced data is damaged at byte {end}")));
@@ -86,7 +90,7 @@ pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<R
         unsealed.extend((wanted < *number && is_open(path)).then_some(wanted));
         before = Some((segment, path));
     }
-    Ok(Recovered { rows, last, bytes, unsealed })
+    Ok(RecoveredLog { rows, last, bytes, unsealed })
 }
 
 /// Visits the valid records of a segment.
@@ -97,7 +101,7 @@ pub(super) fn read(
     bytes: &[u8],
     number: u64,
     visit: &mut dyn FnMut(&Record<'_>),
-) -> Result<Read, String> {
+) -> Result<SegmentSummary, String> {
     let preamble = Preamble::of(bytes, number).ok_or("synced data is damaged at byte 0")?;
     read_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
 }
@@ -107,9 +111,9 @@ pub(super) fn read_from(
     bytes: &[u8],
     preamble: Preamble,
     mut end: usize,
-    mut marks: Option<Marks>,
+    mut marks: Option<SyncMarks>,
     visit: &mut dyn FnMut(&Record<'_>),
-) -> Result<Read, String> {
+) -> Result<SegmentSummary, String> {
     let invalid = loop {
         match Record::decode(bytes, preamble.salt, end) {
             Ok(record) => {
@@ -128,21 +132,25 @@ pub(super) fn read_from(
     if invalid.end <= written && !has_hole(bytes, end, &invalid) {
         return Err(format!("a record is damaged at byte {end}"));
     }
-    Ok(Read { preamble, marks, end, is_torn: written > end })
+    Ok(SegmentSummary { preamble, marks, end, is_torn: written > end })
 }
 
 /// Returns the length of `bytes` without trailing zeros.
 pub(super) fn written_length(bytes: &[u8]) -> usize {
-    let zeros = bytes.rchunks_exact(SECTOR).take_while(|sector| **sector == [0; SECTOR]).count();
-    let rest = &bytes[..bytes.len() - zeros * SECTOR];
+    let zeros = bytes
+        .rchunks_exact(SECTOR_BYTES)
+        .take_while(|sector| **sector == [0; SECTOR_BYTES])
+        .count();
+    let rest = &bytes[..bytes.len() - zeros * SECTOR_BYTES];
     rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Returns whether `part` of the record at offset `record` touches an unwritten sector: one that
 /// has only zeros from the record's start on.
 fn has_hole(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
-    (part.start / SECTOR..part.end.div_ceil(SECTOR)).any(|sector| {
-        let (start, end) = (record.max(sector * SECTOR), bytes.len().min((sector + 1) * SECTOR));
+    (part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES)).any(|sector| {
+        let (start, end) =
+            (record.max(sector * SECTOR_BYTES), bytes.len().min((sector + 1) * SECTOR_BYTES));
         bytes[start..end].iter().all(|byte| *byte == 0)
     })
 }

@@ -1,21 +1,21 @@
-//! [`Rows`]: the in-memory index of the rows that result from the records of all segments.
+//! [`RowIndex`]: the in-memory index of the rows that result from the records of all segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::record::{LARGE, Record, Row, short};
-use crate::engine::durable::SmallRow;
+use super::record::{ENTRIES_FAMILY, Record, Row, to_u32};
+use crate::engine::durable::MetadataRow;
 use crate::engine::{Batch, Change, Family};
 
 /// The most bytes of adjacent entries that are read from a segment with one call.
 const SPAN_BYTES_MAX: u32 = 256 << 10;
 
 #[derive(Default)]
-pub(super) struct Rows {
+pub(super) struct RowIndex {
     /// The disk locations of the raft entries, in ascending key order.
-    large: VecDeque<Place>,
+    large: VecDeque<EntryLocation>,
     small: BTreeMap<(Family, Vec<u8>), Bytes>,
     /// Counts the changes that replaced or deleted entries, so that a scan can detect them.
     pub(super) rewrites: u64,
@@ -23,7 +23,7 @@ pub(super) struct Rows {
 
 /// The location of an entry's key and value in a segment, with their checksum.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct EntryLocation {
     pub(super) key: [u8; 8],
     pub(super) segment: u64,
     pub(super) start: u32,
@@ -31,12 +31,12 @@ pub(super) struct Place {
     pub(super) checksum: u32,
 }
 
-impl Rows {
+impl RowIndex {
     /// Applies a record of a segment.
     pub(super) fn apply(&mut self, segment: u64, record: &Record<'_>) {
         for row in record.rows() {
-            if row.family == LARGE {
-                self.apply_large(segment, &row);
+            if row.family == ENTRIES_FAMILY {
+                self.apply_entry_change(segment, &row);
                 continue;
             }
             match row.change {
@@ -51,7 +51,7 @@ impl Rows {
         }
     }
 
-    fn apply_large(&mut self, segment: u64, row: &Row<'_>) {
+    fn apply_entry_change(&mut self, segment: u64, row: &Row<'_>) {
         let replaced = match row.change {
             Change::Put(key, _) | Change::Delete(key) => self.before(key)..self.up_to(key),
             Change::DeleteRange(from, to) => self.within(from, Some(to)),
@@ -60,8 +60,8 @@ impl Rows {
         self.large.drain(replaced.clone());
         if let Change::Put(key, _) = row.change {
             let key = key.try_into().expect("the record was checked");
-            let (start, end) = (short(row.place.start), short(row.place.end));
-            let place = Place { key, segment, start, end, checksum: row.checksum };
+            let (start, end) = (to_u32(row.place.start), to_u32(row.place.end));
+            let place = EntryLocation { key, segment, start, end, checksum: row.checksum };
             self.large.insert(replaced.start, place);
         }
     }
@@ -88,7 +88,7 @@ impl Rows {
     }
 
     /// Drops all entries from the index, and keeps the metadata rows.
-    pub(super) fn forget_large(&mut self) {
+    pub(super) fn clear_entries(&mut self) {
         self.large.clear();
     }
 
@@ -104,8 +104,8 @@ impl Rows {
     }
 
     /// Returns all metadata rows.
-    pub(super) fn all_small(&self) -> Vec<SmallRow> {
-        let rows = self.small.iter().map(|((family, key), value)| SmallRow {
+    pub(super) fn metadata_rows(&self) -> Vec<MetadataRow> {
+        let rows = self.small.iter().map(|((family, key), value)| MetadataRow {
             family: family.0.into(),
             key: key.clone(),
             value: value.to_vec(),
@@ -114,8 +114,8 @@ impl Rows {
     }
 
     /// Replaces all metadata rows.
-    pub(super) fn set_small(&mut self, rows: &[SmallRow]) {
-        let rows = rows.iter().filter_map(|SmallRow { family, key, value }| {
+    pub(super) fn set_metadata_rows(&mut self, rows: &[MetadataRow]) {
+        let rows = rows.iter().filter_map(|MetadataRow { family, key, value }| {
             let family = Family(u8::try_from(*family).ok()?);
             Some(((family, key.clone()), Bytes::copy_from_slice(value)))
         });
@@ -129,8 +129,8 @@ impl Rows {
 
     /// Returns the locations of the first entries of a key range that one read of one file can
     /// fetch. The result is empty only if the range is.
-    pub(super) fn span(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Place> {
-        let mut span: Vec<Place> = Vec::new();
+    pub(super) fn span(&self, from: &[u8], to: Option<&[u8]>) -> Vec<EntryLocation> {
+        let mut span: Vec<EntryLocation> = Vec::new();
         for place in self.large.range(self.within(from, to)) {
             let follows = span.first().zip(span.last()).is_none_or(|(first, last)| {
                 place.segment == first.segment
@@ -146,7 +146,7 @@ impl Rows {
     }
 
     /// Returns the metadata rows of the column family `of` in a key range.
-    pub(super) fn small(
+    pub(super) fn metadata_in_range(
         &self,
         of: Family,
         from: &[u8],

@@ -2,8 +2,8 @@
 //!
 //! A damaged record may have replaced any earlier row. So only the entries after the last damage
 //! are kept. The metadata rows come from the first record of the last segment, or from the recorded
-//! [`Position`] if the damage is in that segment. Damage after that position cannot be skipped: it
-//! may hide a vote.
+//! [`SyncedPosition`] if the damage is in that segment. Damage after that position cannot be
+//! skipped: it may hide a vote.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,15 +11,15 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::names;
-use super::record::{END, LARGE, Marks, PREAMBLE_BYTES, Preamble, Record};
+use super::record::{ENTRIES_FAMILY, PREAMBLE_BYTES, Preamble, RECORD_END, Record, SyncMarks};
 use super::recovery::{read_from, written_length};
-use super::rows::Rows;
-use crate::engine::durable::Position;
+use super::rows::RowIndex;
+use crate::engine::durable::SyncedPosition;
 use crate::engine::{Batch, Change, Engine, Memory, Options};
 
 /// The usable part of a damaged log: all metadata rows, and the entries after the last damage.
-pub(super) struct Salvaged {
-    pub(super) rows: Rows,
+pub(super) struct SalvagedLog {
+    pub(super) rows: RowIndex,
     /// The number of the last segment.
     pub(super) newest: u64,
     /// The key of the last entry that the log had, even if that entry was lost.
@@ -33,9 +33,9 @@ type VisitRecord<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
 /// rows or the last key. `is_final` means that nothing was written after `position`.
 pub(super) fn skip_damage(
     directory: &Path,
-    position: Option<&Position>,
+    position: Option<&SyncedPosition>,
     is_final: bool,
-) -> Option<Salvaged> {
+) -> Option<SalvagedLog> {
     let mut files = names::list(directory).ok()?;
     let newest = files.last().map(|(number, _)| *number).max(position.map(|it| it.segment))?;
     let bytes = match files.pop_if(|(number, _)| *number == newest) {
@@ -44,55 +44,60 @@ pub(super) fn skip_damage(
         Some(_) => return None,
         None => Vec::new(),
     };
-    let mut rows = Rows::default();
+    let mut rows = RowIndex::default();
     let before = walk_files(&files, None, &mut |number, record, follows_damage| {
-        take(&mut rows, number, record, follows_damage);
+        apply_record(&mut rows, number, record, follows_damage);
     })?;
     let preamble = Preamble::of(&bytes, newest);
     if !continues(preamble, before) {
-        rows.forget_large();
+        rows.clear_entries();
     }
-    let is_of_segment = |position: &&Position| {
+    let is_of_segment = |position: &&SyncedPosition| {
         position.segment == newest && preamble.is_none_or(|it| it.salt == position.salt)
     };
     let Some(position) = position.filter(is_of_segment) else {
-        rows.set_small(&[]);
+        rows.set_metadata_rows(&[]);
         read_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| rows.apply(newest, it))
             .ok()?;
-        return Some(Salvaged { last_key: rows.last_key()?, rows, newest });
+        return Some(SalvagedLog { last_key: rows.last_key()?, rows, newest });
     };
     read_last(&bytes, position, is_final, &mut rows)?;
-    Some(Salvaged { last_key: rows.last_key().unwrap_or(position.last_key), rows, newest })
+    Some(SalvagedLog { last_key: rows.last_key().unwrap_or(position.last_key), rows, newest })
 }
 
 /// Reads the last segment into `rows`, and skips damage before `position`. Returns `None` if the
 /// damage cannot be skipped.
-fn read_last(bytes: &[u8], position: &Position, is_final: bool, rows: &mut Rows) -> Option<()> {
+fn read_last(
+    bytes: &[u8],
+    position: &SyncedPosition,
+    is_final: bool,
+    rows: &mut RowIndex,
+) -> Option<()> {
     let (number, salt, synced) = (position.segment, position.salt, position.end as usize);
     let end = walk(bytes, salt, synced, &mut |record, follows_damage| {
-        take(rows, number, record, follows_damage);
+        apply_record(rows, number, record, follows_damage);
     });
     if end != synced {
         // Damage that reaches the position may also have destroyed later records.
-        let ends_before = bytes.get(synced.checked_sub(1)?) == END.first()
+        let ends_before = bytes.get(synced.checked_sub(1)?) == RECORD_END.first()
             || Record::decode(bytes, salt, synced).is_ok();
         if end > synced || !(is_final || ends_before) {
             return None;
         }
-        rows.forget_large();
+        rows.clear_entries();
     }
-    rows.set_small(&position.small);
+    rows.set_metadata_rows(&position.small);
     if !is_final {
         let preamble = Preamble { number, previous_end: 0, salt };
-        let marks = Some(Marks { synced, oldest: number });
+        let marks = Some(SyncMarks { synced, oldest: number });
         read_from(bytes, preamble, synced, marks, &mut |record| rows.apply(number, record)).ok()?;
     }
     Some(())
 }
 
-fn take(rows: &mut Rows, number: u64, record: &Record<'_>, follows_damage: bool) {
+fn apply_record(rows: &mut RowIndex, number: u64, record: &Record<'_>, follows_damage: bool) {
     if follows_damage {
-        rows.forget_large();
+        rows.clear_entries();
     }
     rows.apply(number, record);
 }
@@ -101,7 +106,7 @@ fn take(rows: &mut Rows, number: u64, record: &Record<'_>, follows_damage: bool)
 /// wrote. Entries with keys below `from` are left out.
 pub(in crate::engine) fn visit_runs(
     directory: &Path,
-    (options, position): (Options, Option<&Position>),
+    (options, position): (Options, Option<&SyncedPosition>),
     from: &[u8],
     visit: &mut dyn FnMut(&dyn Engine),
 ) {
@@ -114,7 +119,7 @@ pub(in crate::engine) fn visit_runs(
         let mut batch = Batch::default();
         for row in record.rows() {
             match row.change {
-                Change::Put(key, _) if row.family == LARGE && key < from => {}
+                Change::Put(key, _) if row.family == ENTRIES_FAMILY && key < from => {}
                 Change::Put(key, value) => batch.put(row.family, key, value),
                 Change::Delete(key) => batch.delete(row.family, key),
                 Change::DeleteRange(first, end) => batch.delete_range(row.family, first, end),
@@ -132,7 +137,7 @@ type SegmentEnd = Option<(u64, usize)>;
 /// file cannot be read.
 fn walk_files(
     files: &[(u64, PathBuf)],
-    position: Option<&Position>,
+    position: Option<&SyncedPosition>,
     visit: &mut VisitRecord<'_>,
 ) -> Option<SegmentEnd> {
     let mut before = None;

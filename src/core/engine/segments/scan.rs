@@ -8,21 +8,21 @@ use std::path::Path;
 use parking_lot::RwLock;
 
 use super::names;
-use super::record::LARGE;
-use super::rows::Rows;
+use super::record::ENTRIES_FAMILY;
+use super::rows::RowIndex;
 use crate::engine::{Family, Visit};
 
 /// Visits rows in ascending order, and ends early if entries are replaced meanwhile. `restore` is
 /// called if a segment file is missing, and may rewrite the file.
 pub(super) fn scan(
-    (directory, all): (&Path, &RwLock<Rows>),
+    (directory, all): (&Path, &RwLock<RowIndex>),
     family: Family,
     (from, to): (&[u8], Option<&[u8]>),
     visit: &mut Visit<'_>,
     restore: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
-    if family != LARGE {
-        let rows = all.read().small(family, from, to);
+    if family != ENTRIES_FAMILY {
+        let rows = all.read().metadata_in_range(family, from, to);
         rows.iter().any(|(key, value)| visit(key, value).is_break());
         return Ok(());
     }

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use super::names;
 use super::record::Preamble;
 use super::recovery;
-use crate::engine::scrub::{Flaw, SLICE_BYTES, Throttle, evict};
+use crate::engine::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict};
 
 /// Checks that the records of a segment end at `end`, and returns its preamble. Only the last
 /// segment may have bytes after that.
@@ -17,8 +17,8 @@ pub(super) fn check(
     (number, end): (u64, usize),
     is_last: bool,
     throttle: &mut Throttle<'_>,
-) -> Result<Preamble, Flaw> {
-    let extension = if is_last { names::OPEN } else { names::SEALED };
+) -> Result<Preamble, ScrubError> {
+    let extension = if is_last { names::OPEN_EXTENSION } else { names::SEALED };
     let path = names::path(directory, number, extension);
     let text = |why: &str| format!("{}: {why}", path.display());
     let is_lost = |why: &io::Error| {
@@ -26,9 +26,9 @@ pub(super) fn check(
         is_missing || Errno::from_io_error(why) == Some(Errno::IO)
     };
     let mut bytes = match contents(directory, number, throttle) {
-        Ok(bytes) => bytes.ok_or_else(Flaw::stopped)?,
-        Err(why) if is_lost(&why) => return Err(Flaw::Damaged(text(&why.to_string()))),
-        Err(why) => return Err(Flaw::Unread(text(&why.to_string()))),
+        Ok(bytes) => bytes.ok_or_else(ScrubError::stopped)?,
+        Err(why) if is_lost(&why) => return Err(ScrubError::Damaged(text(&why.to_string()))),
+        Err(why) => return Err(ScrubError::Unread(text(&why.to_string()))),
     };
     if is_last {
         bytes.truncate(end);
@@ -38,7 +38,7 @@ pub(super) fn check(
         Ok(read) => Err(format!("synced data is damaged at byte {}", read.end)),
         Err(why) => Err(why),
     }
-    .map_err(|why| Flaw::Damaged(text(&why)))
+    .map_err(|why| ScrubError::Damaged(text(&why)))
 }
 
 /// Reads a segment from the disk, bypassing the page cache. Returns `None` if the throttle stops
@@ -51,11 +51,11 @@ fn contents(
     let (file, mut bytes) = (names::open(directory, number)?, Vec::new());
     evict(&file);
     loop {
-        let length = (&file).take(SLICE_BYTES as u64).read_to_end(&mut bytes)?;
+        let length = (&file).take(THROTTLE_STEP_BYTES as u64).read_to_end(&mut bytes)?;
         if !throttle(length as u64) {
             return Ok(None);
         }
-        if length < SLICE_BYTES {
+        if length < THROTTLE_STEP_BYTES {
             return Ok(Some(bytes));
         }
     }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::record::{LARGE, PREAMBLE_BYTES};
+use super::record::{ENTRIES_FAMILY, PREAMBLE_BYTES};
 use super::recovery::read;
-use super::{Found, Segments, names};
+use super::{InspectedSegments, Segments, names};
 use crate::engine::{Batch, Damage, Engine, Family, Memory, Options};
 
 const SMALL: Family = Family(1);
@@ -25,7 +25,7 @@ fn create(segment_bytes: usize) -> (TempDir, Segments) {
 
 /// Opens segments that have no damage.
 fn open(folder: &Path) -> Result<Segments, Damage> {
-    let found = Found::read(folder, None, false)?;
+    let found = InspectedSegments::read(folder, None, false)?;
     match found.gap() {
         Some(gap) => Err(Damage::Corrupt(gap.damage)),
         None => Ok(found.resume(&Batch::default()).unwrap()),
@@ -34,7 +34,7 @@ fn open(folder: &Path) -> Result<Segments, Damage> {
 
 fn entry(index: u64, bytes: usize) -> Batch {
     let mut batch = Batch::default();
-    batch.put(LARGE, &index.to_be_bytes(), &vec![b'x'; bytes]);
+    batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &vec![b'x'; bytes]);
     batch.put(SMALL, b"last", &index.to_be_bytes());
     batch
 }
@@ -53,7 +53,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn count(folder: &Path) -> Result<usize, Damage> {
-    open(folder).map(|segments| rows(&segments, LARGE).len())
+    open(folder).map(|segments| rows(&segments, ENTRIES_FAMILY).len())
 }
 
 /// The bytes of a segment with `synced` durable entries and then `unsynced` others, and the end
@@ -102,7 +102,7 @@ proptest! {
                 segments = open(folder.path()).unwrap();
                 segments.segment_bytes = 600;
             }
-            for family in [LARGE, SMALL] {
+            for family in [ENTRIES_FAMILY, SMALL] {
                 let mut expected = Vec::new();
                 memory.scan(family, &[], None, &mut |key, value| {
                     expected.push((key.to_vec(), value.to_vec()));
@@ -134,12 +134,13 @@ proptest! {
             // A step of 1 replaces the last two entries, as a new leader does.
             index = if step == 1 { index - 1 } else { index + 1 };
             let mut batch = Batch::default();
-            batch.delete_range(LARGE, &(index + 10_u64).to_be_bytes(), &[0xff; 8]);
-            batch.put(LARGE, &(index + 10).to_be_bytes(), &number.to_be_bytes().repeat(40));
+            batch.delete_range(ENTRIES_FAMILY, &(index + 10_u64).to_be_bytes(), &[0xff; 8]);
+            let value = number.to_be_bytes().repeat(40);
+            batch.put(ENTRIES_FAMILY, &(index + 10).to_be_bytes(), &value);
             batch.put(SMALL, &[u8::try_from(step).unwrap()], &number.to_be_bytes());
             segments.write(&batch, true).unwrap();
         }
-        let (large, small) = (rows(&segments, LARGE), rows(&segments, SMALL));
+        let (large, small) = (rows(&segments, ENTRIES_FAMILY), rows(&segments, SMALL));
         let (position, all) = (segments.position(), files(folder.path()));
         let path = &all[file % all.len()];
         let mut bytes = fs::read(path).unwrap();
@@ -150,14 +151,14 @@ proptest! {
             _ => bytes[at..].iter_mut().take(length).for_each(|byte| *byte = 0),
         }
         if way == 3 { fs::remove_file(path) } else { fs::write(path, bytes) }.unwrap();
-        let Ok(found) = Found::read(folder.path(), Some(&position), is_final) else {
+        let Ok(found) = InspectedSegments::read(folder.path(), Some(&position), is_final) else {
             prop_assert!(!is_final && Some(path) == all.last());
             return Ok(());
         };
         let gap = found.gap();
         drop(found.resume(&Batch::default()).unwrap());
         let segments = open(folder.path()).unwrap();
-        let left = rows(&segments, LARGE);
+        let left = rows(&segments, ENTRIES_FAMILY);
         prop_assert_eq!(rows(&segments, SMALL), small);
         prop_assert!(large.ends_with(&left) && (gap.is_some() || left == large));
         prop_assert!(gap.is_none_or(|gap| gap.last_key == index + 10));
@@ -216,7 +217,7 @@ fn writes_continue_after_a_torn_one_was_removed() {
     let (mut bytes, ends) = segment(2, 3, 2000);
     bytes[ends[1]..ends[1].next_multiple_of(512) + 512].fill(0);
     let folder = tempfile::tempdir().unwrap();
-    fs::write(names::path(folder.path(), 1, names::OPEN), bytes).unwrap();
+    fs::write(names::path(folder.path(), 1, names::OPEN_EXTENSION), bytes).unwrap();
     // As long as the lost one, so that the next of the old records would follow it.
     open(folder.path()).unwrap().write(&entry(2, 2000), true).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 3);
@@ -248,7 +249,7 @@ fn discarded_segments_are_deleted_and_do_no_harm_if_a_power_cut_brings_one_back(
     let first = files(folder.path()).remove(0);
     let bytes = fs::read(&first).unwrap();
     segments.discard(&4_u64.to_be_bytes()).unwrap();
-    assert_eq!((files(folder.path()).len(), rows(&segments, LARGE).len()), (2, 3));
+    assert_eq!((files(folder.path()).len(), rows(&segments, ENTRIES_FAMILY).len()), (2, 3));
     fs::write(&first, bytes).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 4);
     assert!(!first.exists());
@@ -266,7 +267,7 @@ fn a_row_that_is_damaged_after_the_start_is_not_read() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[600] ^= 1;
     fs::write(path, bytes).unwrap();
-    let scanned = segments.scan(LARGE, (&[], None), &mut |_, _| panic!("it was visited"));
+    let scanned = segments.scan(ENTRIES_FAMILY, (&[], None), &mut |_, _| panic!("it was visited"));
     assert_eq!(scanned.unwrap_err().kind(), std::io::ErrorKind::InvalidData);
 }
 

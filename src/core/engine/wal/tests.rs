@@ -77,15 +77,15 @@ fn whatever_a_power_cut_leaves_of_unsynced_batches_goes_up_to_the_last_whole_one
     let written = written(12);
     let unsynced = written.ends.iter().filter(|end| **end >= written.synced);
     let unsynced: Vec<usize> = unsynced.copied().collect();
-    let sectors = written.bytes.len() / SECTOR + 1;
+    let sectors = written.bytes.len() / SECTOR_BYTES + 1;
     // How much of the file is there, and which sectors show an earlier state.
     let lost = prop::collection::vec((0..sectors, 0..unsynced.len()), 0..20);
     let cut = (written.synced..=written.bytes.len(), any::<bool>(), lost);
     let check = |(length, is_cut, lost): (usize, bool, Vec<(usize, usize)>)| {
         let mut bytes = written.bytes.clone();
         for (sector, age) in lost {
-            let end = bytes.len().min((sector + 1) * SECTOR);
-            let start = end.min(unsynced[age].max(sector * SECTOR));
+            let end = bytes.len().min((sector + 1) * SECTOR_BYTES);
+            let start = end.min(unsynced[age].max(sector * SECTOR_BYTES));
             bytes[start..end].fill(0);
         }
         bytes.truncate(if is_cut { length } else { bytes.len() });
@@ -93,7 +93,10 @@ fn whatever_a_power_cut_leaves_of_unsynced_batches_goes_up_to_the_last_whole_one
         prop_assert!(expected >= written.synced);
         let left = written.repair(&bytes).unwrap();
         // Behind the last record a block may have less room than a header takes.
-        prop_assert!((expected..expected + HEADER).contains(&left), "{left}, not {expected}");
+        prop_assert!(
+            (expected..expected + FRAGMENT_HEADER_BYTES).contains(&left),
+            "{left}, not {expected}"
+        );
         Ok(())
     };
     let config = ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(500) };
@@ -110,12 +113,12 @@ fn a_log_without_damage_stays_as_it_is_wherever_its_batches_begin() {
         if is_synced { engine.write_synced(batch) } else { engine.write(batch) }
     };
     let mut begins = BTreeSet::new();
-    for size in BLOCK - 100..BLOCK - 30 {
+    for size in BLOCK_BYTES - 100..BLOCK_BYTES - 30 {
         let folder = tempfile::tempdir().unwrap();
         let engine = Rocks::open(folder.path(), LOG).unwrap();
         let path = log_files(folder.path()).pop().unwrap();
         put(&engine, size, true);
-        begins.insert(BLOCK.saturating_sub(length(&path)));
+        begins.insert(BLOCK_BYTES.saturating_sub(length(&path)));
         put(&engine, 20, false);
         for _ in 0..2 {
             put(&engine, 20, true);
@@ -123,21 +126,25 @@ fn a_log_without_damage_stays_as_it_is_wherever_its_batches_begin() {
             repair_files(std::slice::from_ref(&path), true).unwrap();
             assert!(fs::read(&path).unwrap() == bytes, "{size}: the log was cut");
             let mut damaged = bytes.clone();
-            damaged[BLOCK / 2..BLOCK / 2 + SECTOR].fill(0);
+            damaged[BLOCK_BYTES / 2..BLOCK_BYTES / 2 + SECTOR_BYTES].fill(0);
             let copy = folder.path().join("copy");
             fs::write(&copy, &damaged).unwrap();
             let outcome = repair_files(&[copy], true);
             assert!(matches!(outcome, Err(Damage::Corrupt(_))), "{size}: {outcome:?}");
         }
     }
-    assert!((HEADER..HEADER + HEAD).all(|left| begins.contains(&left)), "{begins:?}");
+    assert!(
+        (FRAGMENT_HEADER_BYTES..FRAGMENT_HEADER_BYTES + BATCH_PREFIX_BYTES)
+            .all(|left| begins.contains(&left)),
+        "{begins:?}"
+    );
 }
 
 #[test]
 fn synced_data_that_reads_as_zeros_is_refused_wherever_it_stands() {
     let written = written(1);
-    for start in (0..written.synced).step_by(SECTOR) {
-        for length in [SECTOR, 8 * SECTOR, BLOCK] {
+    for start in (0..written.synced).step_by(SECTOR_BYTES) {
+        for length in [SECTOR_BYTES, 8 * SECTOR_BYTES, BLOCK_BYTES] {
             let mut bytes = written.bytes.clone();
             bytes[start..written.synced.min(start + length)].fill(0);
             let outcome = written.repair(&bytes);
@@ -166,11 +173,11 @@ fn a_value_that_looks_like_a_batch_proves_nothing() {
     let (start, mut bytes) = (written.bytes.len(), written.bytes.clone());
     let mut batch = vec![0xff; 8];
     batch.extend([1, 0, 0, 0, 3, 12]);
-    batch.extend(Mark { key: 7, synced: u64::MAX - 1 }.encode());
+    batch.extend(SyncMark { key: 7, synced: u64::MAX - 1 }.encode());
     let mut fragment = vec![u8::try_from(batch.len()).unwrap(), 0, WHOLE];
     fragment.extend(&batch);
     let sum = crc32c(&fragment[2..]).rotate_right(15).wrapping_add(0xa282_ead8);
-    bytes.extend(vec![0; 2 * SECTOR]);
+    bytes.extend(vec![0; 2 * SECTOR_BYTES]);
     bytes.extend(sum.to_le_bytes());
     bytes.extend(fragment);
     assert_eq!(written.repair(&bytes).unwrap(), start);

@@ -9,7 +9,7 @@ use super::*;
 use crate::consensus::persist;
 use crate::engine::{Engine as _, Family, Generations as _};
 use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
-use crate::replica::{Clock as _, GENESIS, Options, Part, Parts, Replica, open};
+use crate::replica::{Clock as _, GENESIS, MemberParts, Options, Replica, WatchedPart, open};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::kat::log::{MemberAdd, MemberRemove};
 use kat_proto::kat::peer::{Message, MessageType};
@@ -18,11 +18,11 @@ use kat_proto::kat::peer::{Message, MessageType};
 struct Stepped {
     disk: Disk,
     clock: Arc<Pushed>,
-    parts: Parts,
+    parts: MemberParts,
     /// Whether the applier works.
     applies: bool,
     /// What waits for the applier.
-    committed: Vec<Committed>,
+    committed: Vec<CommittedEntry>,
 }
 
 impl Stepped {
@@ -45,7 +45,7 @@ impl Stepped {
 
     /// Does all that there is to do; returns the messages to other members.
     fn work(&mut self, mut inputs: Vec<Input>) -> Vec<Message> {
-        let Parts { inbox, driver, applier, .. } = &mut self.parts;
+        let MemberParts { inbox, driver, applier, .. } = &mut self.parts;
         let mut messages = Vec::new();
         loop {
             if self.applies {
@@ -98,7 +98,7 @@ impl Stepped {
         member
     }
 
-    fn stalled_part(&self) -> Option<Part> {
+    fn stalled_part(&self) -> Option<WatchedPart> {
         self.replica().stall().map(|stall| stall.part)
     }
 }
@@ -281,7 +281,7 @@ fn a_stuck_leader_stays_unless_a_majority_is_well() {
     let mut member = Stepped::stuck_leader();
     assert!(asked_to_lead(&member.pass(REPORTED, slow)).is_empty());
     assert!(member.replica().status().is_leader);
-    assert_eq!(member.stalled_part(), Some(Part::Store));
+    assert_eq!(member.stalled_part(), Some(WatchedPart::Store));
     assert_eq!(member.parts.driver.core.successor(), Some(MemberId(2)));
     member.applies = true;
     member.pass(1, slow);
@@ -313,7 +313,7 @@ fn a_read_of_the_log_that_never_returns_is_a_stall() {
     }
     assert_eq!(member.stalled_part(), None);
     member.pass(REPORTED, follow);
-    assert_eq!(member.stalled_part(), Some(Part::LogReads));
+    assert_eq!(member.stalled_part(), Some(WatchedPart::LogReads));
 }
 
 #[test]
@@ -322,23 +322,25 @@ fn threads_that_do_not_run_are_stalls_and_an_idle_member_has_none() {
     let shared = member.replica().shared().clone();
     member.pass(REPORTED, follow);
     assert_eq!(member.stalled_part(), None);
-    for part in [Part::Flush, Part::Peers, Part::Listeners, Part::Clients] {
+    for part in
+        [WatchedPart::Flush, WatchedPart::Peers, WatchedPart::Listeners, WatchedPart::Clients]
+    {
         let pulse = shared.progress.vitals.watch(part);
-        member.pass(part.leniency() * REPORTED * 3 / 4, follow);
+        member.pass(part.stall_tolerance() * REPORTED * 3 / 4, follow);
         assert_eq!(member.stalled_part(), None);
-        member.pass(part.leniency() * REPORTED / 4, follow);
+        member.pass(part.stall_tolerance() * REPORTED / 4, follow);
         assert_eq!(member.stalled_part(), Some(part));
         pulse.beat();
         member.pass(1, follow);
         assert_eq!(member.stalled_part(), None);
     }
-    let other = shared.progress.vitals.watch(Part::Listeners);
+    let other = shared.progress.vitals.watch(WatchedPart::Listeners);
     member.clock.push(Duration::from_secs(60));
     other.beat();
     assert_eq!(member.stalled_part(), None, "the whole process was paused");
     other.beat();
     other.beat();
-    assert_eq!(member.stalled_part(), Some(Part::Driver));
+    assert_eq!(member.stalled_part(), Some(WatchedPart::Driver));
     member.pass(1, follow);
     assert_eq!(member.stalled_part(), None);
 }
@@ -349,13 +351,17 @@ fn a_long_entry_reports_its_steps() {
     let replica = member.replica();
     (0..5000).for_each(|at| drop(submit(&replica, put(&format!("{at}"), 1))));
     member.work(Vec::new());
-    let before = replica.reader().steps();
-    assert_eq!((count(&replica), replica.reader().steps()), (5000, before), "a reader makes none");
+    let before = replica.reader().apply_progress();
+    assert_eq!(
+        (count(&replica), replica.reader().apply_progress()),
+        (5000, before),
+        "a reader makes none"
+    );
     let (key, range_end) = (vec![0].into(), vec![0].into());
     let all = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
     drop(submit(&replica, Request::DeleteRange(all)));
     member.work(Vec::new());
-    assert!(replica.reader().steps() >= before + 5);
+    assert!(replica.reader().apply_progress() >= before + 5);
 }
 
 #[test]
@@ -408,12 +414,12 @@ fn grants_end_before_a_role_is_too_large_for_a_snapshot() {
 }
 
 /// Gives a follower the leader's store, and returns it as the applier gets it.
-fn send_store(leader: &Stepped, follower: &mut Stepped) -> Restored {
+fn send_store(leader: &Stepped, follower: &mut Stepped) -> RestoredStore {
     let mut stream = Vec::new();
     leader.replica().reader().write_stream(&mut stream).unwrap();
     let r#type = MessageType::MsgSnapshot.into();
     let message = Message { r#type, from: 2, to: 1, term: 9, ..Message::default() };
-    let Parts { replica, inbox, driver, .. } = &mut follower.parts;
+    let MemberParts { replica, inbox, driver, .. } = &mut follower.parts;
     drop(replica.install(replica.import(message, &*stream).unwrap()));
     let writes = driver.turn(inbox.take_all(), Duration::ZERO).writes;
     let persisted = Input::Persisted(persist(&*follower.disk.log, writes));

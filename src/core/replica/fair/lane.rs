@@ -6,22 +6,22 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::schedule::{Flow, Place, Schedule};
+use super::schedule::{Flow, Schedule, ScheduledWork};
 use crate::tasks::boxed;
 
 /// A semaphore that limits the total cost of running work, and serves waiting connections fairly.
 /// The caller must bound the number of waiters.
-pub struct Lane(Arc<Mutex<Schedule<Signal>>>);
+pub struct Lane(Arc<Mutex<Schedule<WakeGuard>>>);
 
 /// A permit of a lane, or a place in its queue. Dropping it cancels the wait or releases the cost.
 pub struct Ticket {
-    schedule: Arc<Mutex<Schedule<Signal>>>,
-    place: Place,
+    schedule: Arc<Mutex<Schedule<WakeGuard>>>,
+    place: ScheduledWork,
     waiting: Option<oneshot::Receiver<()>>,
 }
 
 /// A guard that wakes a waiter when it is dropped.
-struct Signal {
+struct WakeGuard {
     _sender: oneshot::Sender<()>,
     flow: Flow,
     /// The runtime of the waiter's task.
@@ -55,7 +55,7 @@ impl Lane {
         let place = self.0.lock().enter(flow, cost, || {
             let (sender, receiver) = oneshot::channel();
             waiting = Some(receiver);
-            Signal { _sender: sender, flow, runtime: Handle::try_current().ok() }
+            WakeGuard { _sender: sender, flow, runtime: Handle::try_current().ok() }
         });
         Ticket { schedule: Arc::clone(&self.0), place, waiting }
     }
@@ -84,7 +84,7 @@ impl Drop for Ticket {
         // Each wake-up from another thread is a system call, so a runtime wakes its own waiters.
         while signals.len() > 1 {
             let Some(runtime) = signals[0].runtime.clone() else { return };
-            let is_own = |it: &Signal| it.runtime.as_ref().map(Handle::id) == Some(runtime.id());
+            let is_own = |it: &WakeGuard| it.runtime.as_ref().map(Handle::id) == Some(runtime.id());
             let (own, others): (Vec<_>, Vec<_>) = signals.into_iter().partition(is_own);
             runtime.spawn(boxed(async move { drop(own) }));
             signals = others;

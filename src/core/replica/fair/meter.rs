@@ -24,12 +24,12 @@ const SAMPLE_EVERY: Duration = Duration::from_micros(200);
 
 // Estimates in nanoseconds, for the work of threads that serve all clients at once.
 /// The CPU time, in nanoseconds, of waking a thread and of its going back to sleep.
-const HAND_OVER: u64 = 10_000;
+const THREAD_WAKE_NANOS: u64 = 10_000;
 /// The CPU time, in nanoseconds, of a message to another member and its response, on both members.
-const ROUND_TRIP: u64 = 120_000;
+const ROUND_TRIP_NANOS: u64 = 120_000;
 /// The CPU time, in nanoseconds, that the engine's flushes and compactions spend per row and byte.
-const STORED_ROW: usize = 1000;
-const STORED_BYTE: usize = 2;
+const STORED_ROW_NANOS: usize = 1000;
+const STORED_BYTE_NANOS: usize = 2;
 
 /// The CPU time and the touched keys of a connection or call, until the load statistics take them.
 /// Clones share the totals.
@@ -45,7 +45,7 @@ struct Sums {
 }
 
 #[derive(Default)]
-struct Thread {
+struct ThreadMeter {
     payer: Option<Meter>,
     /// The thread's CPU clock and the store's key counter at the last charge.
     nanos: u64,
@@ -55,7 +55,7 @@ struct Thread {
 }
 
 thread_local! {
-    static THREAD: RefCell<Thread> = RefCell::default();
+    static THREAD: RefCell<ThreadMeter> = RefCell::default();
 }
 
 impl Meter {
@@ -80,11 +80,13 @@ impl Meter {
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let outer = THREAD.with_borrow_mut(|thread| {
             let is_other = !thread.payer.as_ref().is_some_and(|it| Arc::ptr_eq(&it.0, &self.0));
-            is_other.then(|| thread.turn_to(Some(self.clone()))).filter(|_| !thread.is_dedicated)
+            is_other
+                .then(|| thread.switch_payer(Some(self.clone())))
+                .filter(|_| !thread.is_dedicated)
         });
         let result = work();
         if let Some(outer) = outer {
-            THREAD.with_borrow_mut(|thread| thread.turn_to(outer));
+            THREAD.with_borrow_mut(|thread| thread.switch_payer(outer));
         }
         result
     }
@@ -92,7 +94,7 @@ impl Meter {
     /// Wraps a closure for another thread, so that its CPU time is charged to this meter.
     pub fn wrap<T, W: FnOnce() -> T>(&self, work: W) -> impl FnOnce() -> T + use<T, W> {
         let meter = self.clone();
-        meter.add(HAND_OVER, 0);
+        meter.add(THREAD_WAKE_NANOS, 0);
         move || meter.run(work)
     }
 
@@ -109,7 +111,7 @@ impl Meter {
 
     /// Charges a round trip to another member to the current meter.
     pub fn add_round_trip() {
-        Meter::current().add(ROUND_TRIP, 0);
+        Meter::current().add(ROUND_TRIP_NANOS, 0);
     }
 
     /// Adds CPU time in nanoseconds, and a number of touched keys.
@@ -145,12 +147,12 @@ impl Meter {
     pub(in crate::replica) fn divide(&self, costs: &[Cost], members: u64) -> impl Fn(Cost) -> u64 {
         Meter::settle();
         let nanos =
-            self.0.nanos.swap(0, Relaxed) * members + ROUND_TRIP * members.saturating_sub(1);
+            self.0.nanos.swap(0, Relaxed) * members + ROUND_TRIP_NANOS * members.saturating_sub(1);
         let total: usize = costs.iter().map(|cost| cost.price()).sum();
         // Nanoseconds for 1,024 units of price.
         let rate = nanos.saturating_mul(1024) / total.max(1) as u64;
         move |cost| {
-            let stored = STORED_ROW * cost.writes + STORED_BYTE * cost.written_bytes;
+            let stored = STORED_ROW_NANOS * cost.writes + STORED_BYTE_NANOS * cost.written_bytes;
             rate * cost.price() as u64 / 1024 + stored as u64 * members
         }
     }
@@ -161,14 +163,14 @@ impl Meter {
     }
 }
 
-impl Thread {
-    fn turn_to(&mut self, payer: Option<Meter>) -> Option<Meter> {
+impl ThreadMeter {
+    fn switch_payer(&mut self, payer: Option<Meter>) -> Option<Meter> {
         self.charge(thread_nanos());
         std::mem::replace(&mut self.payer, payer)
     }
 
     fn charge(&mut self, nanos: u64) {
-        let keys = Cost::done().keys();
+        let keys = Cost::thread_total().keys();
         if let Some(payer) = &self.payer {
             payer.add(nanos.saturating_sub(self.nanos), keys.saturating_sub(self.keys));
         }

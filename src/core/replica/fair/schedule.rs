@@ -48,14 +48,14 @@ impl Flow {
 
 /// The record of one piece of work in a schedule, running or waiting, needed to remove it again.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ScheduledWork {
     flow: Flow,
     cost: u64,
-    entry: Entry,
+    entry: AdmissionPath,
 }
 
 #[derive(Debug)]
-enum Entry {
+enum AdmissionPath {
     /// The work was admitted into the window at once.
     Window,
     /// The work bypassed the waiters, using the reserve.
@@ -109,38 +109,43 @@ impl<T> Schedule<T> {
 
     /// Adds work of `cost`. If the work must wait, this calls `waiter`, and [`Schedule::leave`]
     /// returns that value when the wait is over.
-    pub(super) fn enter(&mut self, flow: Flow, cost: u32, waiter: impl FnOnce() -> T) -> Place {
+    pub(super) fn enter(
+        &mut self,
+        flow: Flow,
+        cost: u32,
+        waiter: impl FnOnce() -> T,
+    ) -> ScheduledWork {
         let cost = u64::from(cost.max(1));
         if self.order.is_empty() && self.running < self.window {
             self.running += cost;
-            return Place { flow, cost, entry: Entry::Window };
+            return ScheduledWork { flow, cost, entry: AdmissionPath::Window };
         }
         let is_first = self.waiting.range((flow, 0)..=(flow, u64::MAX)).next().is_none();
         if is_first && cost <= self.reserve_left && self.in_reserve.insert(flow) {
             self.reserve_left -= cost;
-            return Place { flow, cost, entry: Entry::Reserve };
+            return ScheduledWork { flow, cost, entry: AdmissionPath::Reserve };
         }
         self.last_number += 1;
         self.waiting.insert((flow, self.last_number), Waiter { cost, since: None, item: waiter() });
         if is_first {
             self.line_up(flow, self.now);
         }
-        Place { flow, cost, entry: Entry::Queue(self.last_number) }
+        ScheduledWork { flow, cost, entry: AdmissionPath::Queue(self.last_number) }
     }
 
     /// Removes completed or cancelled work. Returns the waiters whose wait is now over.
-    pub(super) fn leave(&mut self, place: &Place) -> Vec<T> {
-        let Place { flow, cost, .. } = *place;
+    pub(super) fn leave(&mut self, place: &ScheduledWork) -> Vec<T> {
+        let ScheduledWork { flow, cost, .. } = *place;
         match place.entry {
-            Entry::Reserve => {
+            AdmissionPath::Reserve => {
                 self.in_reserve.remove(&flow);
                 self.reserve_left += cost;
                 Vec::new()
             }
-            Entry::Queue(number) if self.waiting.contains_key(&(flow, number)) => {
+            AdmissionPath::Queue(number) if self.waiting.contains_key(&(flow, number)) => {
                 self.withdraw(flow, number).into_iter().collect()
             }
-            Entry::Window | Entry::Queue(_) => {
+            AdmissionPath::Window | AdmissionPath::Queue(_) => {
                 self.running -= cost;
                 self.done = self.done.saturating_add(cost);
                 self.admit()

@@ -6,14 +6,14 @@ use futures::FutureExt as _;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::schedule::{Place, Schedule};
+use super::schedule::{Schedule, ScheduledWork};
 use super::{Flow, Lane};
 
 /// A schedule, and a record of its work by number.
 struct World {
     schedule: Schedule<usize>,
     flows: Vec<Flow>,
-    work: BTreeMap<usize, (Place, usize, u32)>,
+    work: BTreeMap<usize, (ScheduledWork, usize, u32)>,
     running: VecDeque<usize>,
     last: usize,
 }

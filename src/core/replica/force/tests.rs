@@ -6,7 +6,7 @@ use super::*;
 use crate::consensus::{self, Core, persist};
 use crate::replica::open::read_stopped;
 use crate::replica::tests::{Disk, count, options, put};
-use crate::replica::{GENESIS, Options, Parts, Retention, SystemClock, open};
+use crate::replica::{GENESIS, MemberParts, Options, Retention, SystemClock, open};
 use kat_proto::kat::peer::{self, MessageType};
 
 const TERM: u64 = 2;
@@ -64,7 +64,7 @@ fn from_other(kind: MessageType) -> peer::Message {
     peer::Message { r#type: kind.into(), from: 2, to: 1, term: TERM, ..Default::default() }
 }
 
-fn start(disk: &Disk, force_new_cluster: bool) -> Parts {
+fn start(disk: &Disk, force_new_cluster: bool) -> MemberParts {
     let options = Options { force_new_cluster, ..options() };
     open(disk.engines(), Arc::new(SystemClock), &options).unwrap()
 }

@@ -43,7 +43,7 @@ fn a_turn_of_the_writer_leaves_a_wake_up_to_the_driver() {
 #[test]
 fn reads_beyond_the_bound_are_dropped() {
     let inbox = Inbox::new(false);
-    let reads: Vec<_> = (0..=READS_MAX)
+    let reads: Vec<_> = (0..=QUEUED_READS_MAX)
         .map(|_| {
             let (tx, rx) = oneshot::channel();
             inbox.read(tx);
@@ -105,11 +105,11 @@ fn proposals_of_other_members_are_left_to_a_writer_at_work() {
     assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
     assert_eq!(inbox.await_writes().map(|writes| writes.len()), Some(0), "the writer works");
     assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
-    assert_eq!(inbox.take_beside_writer().len(), 1, "the heartbeat alone");
+    assert_eq!(inbox.take_outside_writer().len(), 1, "the heartbeat alone");
     assert_eq!(inbox.take_all().len(), 1, "the proposal");
     inbox.set_leads(false);
     assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
-    assert_eq!(inbox.take_beside_writer().len(), 1, "a follower takes it at once");
+    assert_eq!(inbox.take_outside_writer().len(), 1, "a follower takes it at once");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::consensus::Core;
 use crate::replica::failure::Failure;
 use crate::replica::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::shared::ReplicaState;
 use crate::store::{Caller, Request};
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use kat_proto::ids::{LeaseId, LogIndex};
@@ -22,7 +22,7 @@ use kat_proto::ids::{LeaseId, LogIndex};
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The maximum number of lease checkpoints in one entry, as in etcd.
-const BATCH_MAX: usize = 1000;
+const CHECKPOINTS_PER_ENTRY_MAX: usize = 1000;
 
 /// Paces the leader's proposals of lease checkpoints during one term.
 #[derive(Default)]
@@ -35,16 +35,22 @@ pub(in crate::replica) struct Checkpoints {
 impl Checkpoints {
     /// Proposes the checkpoints that are due. Only the leader may call it: they must not be
     /// forwarded, or they could arrive after the renewal that has cleared them.
-    pub(in crate::replica) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
+    pub(in crate::replica) fn propose(
+        &mut self,
+        core: &mut Core,
+        shared: &ReplicaState,
+        now: Duration,
+    ) {
         if now < self.next_check || shared.progress.applied() < self.proposed {
             return;
         }
-        let checkpoints = shared.lessor.take_checkpoints(now, BATCH_MAX);
+        let checkpoints = shared.lessor.take_checkpoints(now, CHECKPOINTS_PER_ENTRY_MAX);
         if checkpoints.is_empty() {
             return;
         }
-        self.next_check = if checkpoints.len() == BATCH_MAX { now } else { now + CHECK_EVERY };
-        if core.propose_all(shared.entries(request(checkpoints))) {
+        self.next_check =
+            if checkpoints.len() == CHECKPOINTS_PER_ENTRY_MAX { now } else { now + CHECK_EVERY };
+        if core.propose_all(shared.encode_leader_entries(request(checkpoints))) {
             (self.proposed, _) = core.last();
         }
     }

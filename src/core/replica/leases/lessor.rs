@@ -19,7 +19,7 @@ use kat_proto::ids::{LeaseId, Term};
 
 /// The delay before an expired lease that still exists is returned for revocation again. The first
 /// revocation may have been lost or refused.
-const HAND_OUT_AGAIN: Duration = Duration::from_secs(3);
+const REVOKE_RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum interval between two checkpoints of a lease, as in etcd. Leases with a TTL up to
 /// this length get no checkpoints.
@@ -30,7 +30,7 @@ const CHECKPOINTS_PER_TTL: u32 = 100;
 
 /// The granted TTL and the remaining time of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remaining {
+pub struct RemainingTtl {
     /// The granted TTL, in seconds.
     pub granted: i64,
     /// The remaining time; zero if the lease has expired and its revocation is in progress.
@@ -59,7 +59,7 @@ struct Inner {
     time: LeaseTime,
     leads: bool,
     leases: AHashMap<LeaseId, Lease>,
-    due: BTreeSet<Due>,
+    due: BTreeSet<ExpiryKey>,
     /// Tokens that are cancelled when their lease ends, or when this member stops being the leader.
     /// A token exists only if a caller has requested it.
     ends: BTreeMap<LeaseId, CancellationToken>,
@@ -75,7 +75,7 @@ struct Inner {
 
 /// The sort key of a lease in the expiry order: the bit length of its TTL, its due time, and its
 /// id. A five-second lock must not wait for a million longer leases that expired before it.
-type Due = (u32, Duration, LeaseId);
+type ExpiryKey = (u32, Duration, LeaseId);
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
@@ -97,13 +97,13 @@ impl Lease {
         Lease { ttl, recorded, deadline: never, due: never, checkpoint_due: never }
     }
 
-    fn place(&self, id: LeaseId) -> Due {
+    fn expiry_key(&self, id: LeaseId) -> ExpiryKey {
         (i64::BITS - self.ttl.max(0).leading_zeros(), self.due, id)
     }
 
     /// Returns the time that the lease gets from the leader that follows the term `after`: that of
     /// a valid checkpoint, or else the full TTL.
-    fn base(&self, after: Term) -> Duration {
+    fn time_from_next_leader(&self, after: Term) -> Duration {
         let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_of(after));
         let left = checkpoint.map_or(self.recorded, |checkpoint| checkpoint.seconds);
         seconds(if left > 0 { left } else { self.ttl })
@@ -217,10 +217,10 @@ impl Lessor {
         let from = now.saturating_add(extend);
         #[expect(clippy::iter_over_hash_type, reason = "the set orders them")]
         for lease in inner.leases.values_mut() {
-            lease.deadline = from.saturating_add(lease.base(inner.previous_term));
+            lease.deadline = from.saturating_add(lease.time_from_next_leader(inner.previous_term));
             lease.due = lease.deadline;
         }
-        inner.due = inner.leases.iter().map(|(id, lease)| lease.place(*id)).collect();
+        inner.due = inner.leases.iter().map(|(id, lease)| lease.expiry_key(*id)).collect();
         inner.schedule_all();
     }
 
@@ -256,9 +256,9 @@ impl Lessor {
         let expired = inner.expired(now, max);
         for id in &expired {
             let lease = inner.leases.get_mut(id).expect("what is due exists");
-            inner.due.remove(&lease.place(*id));
-            lease.due = now.saturating_add(HAND_OUT_AGAIN);
-            inner.due.insert(lease.place(*id));
+            inner.due.remove(&lease.expiry_key(*id));
+            lease.due = now.saturating_add(REVOKE_RETRY_AFTER);
+            inner.due.insert(lease.expiry_key(*id));
         }
         expired
     }
@@ -274,10 +274,10 @@ impl Lessor {
         if !inner.leads || lease.deadline <= now || is_handed_out {
             return None;
         }
-        inner.due.remove(&lease.place(id));
+        inner.due.remove(&lease.expiry_key(id));
         lease.deadline = now.saturating_add(seconds(lease.ttl));
         lease.due = lease.deadline;
-        inner.due.insert(lease.place(id));
+        inner.due.insert(lease.expiry_key(id));
         let ttl = lease.ttl;
         inner.schedule_next(id, now);
         Some(ttl)
@@ -293,14 +293,14 @@ impl Lessor {
 
     /// Returns a lease's granted TTL and remaining time. On a follower, the remaining time is what
     /// a new leader would give the lease.
-    pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Remaining> {
+    pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<RemainingTtl> {
         let (inner, now) = self.lock_at(now);
         let lease = inner.leases.get(&id)?;
         let left = match inner.leads {
             true => lease.deadline.saturating_sub(now),
-            false => lease.base(inner.term),
+            false => lease.time_from_next_leader(inner.term),
         };
-        Some(Remaining { granted: lease.ttl, left })
+        Some(RemainingTtl { granted: lease.ttl, left })
     }
 
     /// Returns the number of leases.
@@ -325,7 +325,7 @@ impl Lessor {
 impl Inner {
     fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
         let due_of = |bits| {
-            let first: Due = (bits, Duration::ZERO, LeaseId(i64::MIN));
+            let first: ExpiryKey = (bits, Duration::ZERO, LeaseId(i64::MIN));
             self.due.range(first..=(bits, now, LeaseId(i64::MAX)))
         };
         (0..i64::BITS).flat_map(due_of).take(max).map(|(_, _, id)| *id).collect()
@@ -337,7 +337,7 @@ impl Inner {
         if self.leads {
             lease.deadline = now.saturating_add(seconds(ttl));
             lease.due = lease.deadline;
-            self.due.insert(lease.place(id));
+            self.due.insert(lease.expiry_key(id));
         }
         self.leases.insert(id, lease);
         self.schedule_next(id, now);
@@ -387,7 +387,7 @@ impl Inner {
 
     fn end(&mut self, id: LeaseId) {
         if let Some(lease) = self.leases.remove(&id) {
-            self.due.remove(&lease.place(id));
+            self.due.remove(&lease.expiry_key(id));
             self.checkpoints_due.remove(&(lease.checkpoint_due, id));
             self.checkpoints_proposed.remove(&id);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// A gap between two clock readings counts as a pause if it exceeds this time and three heartbeat
 /// intervals. A client that renews the shortest lease at a third of its TTL survives a shorter gap.
-const GAP_MAX: Duration = Duration::from_millis(500);
+const CLOCK_GAP_MAX: Duration = Duration::from_millis(500);
 
 /// The clock by which leases expire: the member's clock, minus the pauses of the process.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl LeaseTime {
     pub(in crate::replica) fn at(&mut self, now: Duration) -> Duration {
         let Some(heartbeat) = self.heartbeat else { return now };
         let gap = now.saturating_sub(self.seen);
-        if gap > GAP_MAX.max(3 * heartbeat) {
+        if gap > CLOCK_GAP_MAX.max(3 * heartbeat) {
             // One heartbeat counts, so that leases expire on a machine that is always late, too.
             self.paused += gap - heartbeat;
         }

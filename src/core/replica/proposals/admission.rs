@@ -25,14 +25,14 @@ use crate::replica::progress::Progress;
 use crate::store::Request;
 
 /// The estimated cost at and above which a proposal uses the lane for large proposals.
-const LARGE: u32 = 64 << 10;
+const LARGE_COST_MIN: u32 = 64 << 10;
 /// The total cost of small proposals in flight: about 1,300 short puts, so that a slow disk still
 /// gets large batches.
 const SMALL_WINDOW: u32 = 3 << 20;
 /// The round-trip time, in milliseconds, up to which `SMALL_WINDOW` keeps the members busy.
-const WINDOW_MILLIS: u32 = 10;
+const BASE_ROUND_TRIP_MILLIS: u32 = 10;
 /// A widened window holds at most the cost that has completed in about this many milliseconds.
-const PROVEN_MILLIS: u64 = 500;
+const THROUGHPUT_PERIOD_MILLIS: u64 = 500;
 const SMALL_RESERVE: u32 = 4 << 20;
 /// The total cost of large proposals in flight. `LARGE_RESERVE` fits the largest put that etcd
 /// allows by default.
@@ -40,30 +40,30 @@ const LARGE_WINDOW: u32 = 4 << 20;
 const LARGE_RESERVE: u32 = 2 << 20;
 
 /// The memory, in bytes, of a waiting call in addition to its request.
-const CALL_BYTES: usize = 2 << 10;
+const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 /// The maximum memory, in bytes, of the calls that wait in a lane; further calls get "too many
 /// requests". Under a memory limit, the API pauses all but compressed requests long before that.
 const WAITING_BYTES_MAX: usize = 512 << 20;
 
 /// Admission control for this member's proposals: one fair lane for small and one for large ones.
 pub(in crate::replica) struct Admission {
-    small: Part,
-    large: Part,
+    small: ProposalLane,
+    large: ProposalLane,
     pub(super) round_trips: Mutex<RoundTrips>,
     /// The window, in cost, that the round-trip time calls for, and the cost completed recently.
     wanted: AtomicU64,
     proven: AtomicU64,
 }
 
-struct Part {
+struct ProposalLane {
     lane: Lane,
     waiting_bytes: AtomicUsize,
 }
 
 /// A guard that counts a call's bytes as waiting until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize, usize);
+struct WaitingBytesGuard<'a>(&'a AtomicUsize, usize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingBytesGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
@@ -77,7 +77,7 @@ fn scaled(cost: u32) -> u32 {
 impl Admission {
     /// Creates both lanes, with no proposal in flight.
     pub(in crate::replica) fn new() -> Admission {
-        let part = |lane| Part { lane, waiting_bytes: AtomicUsize::new(0) };
+        let part = |lane| ProposalLane { lane, waiting_bytes: AtomicUsize::new(0) };
         Admission {
             small: part(Lane::new(scaled(SMALL_WINDOW), scaled(SMALL_RESERVE))),
             large: part(Lane::new(scaled(LARGE_WINDOW), LARGE_RESERVE)),
@@ -90,9 +90,9 @@ impl Admission {
     /// Sets the target window of small proposals from the round-trip time of a commit. The windows
     /// of all voters must fit into two thirds of raft's limit on uncommitted bytes, above which
     /// raft drops proposals, and must leave room for their large proposals.
-    pub(super) fn follow(&self, round_trip: Duration, voters: usize) {
+    pub(super) fn set_round_trip(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
-        let wanted = (SMALL_WINDOW / WINDOW_MILLIS).saturating_mul(millis);
+        let wanted = (SMALL_WINDOW / BASE_ROUND_TRIP_MILLIS).saturating_mul(millis);
         let each = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / voters.max(3);
         let share = each.saturating_sub((LARGE_WINDOW + LARGE_RESERVE) as usize).min(each / 3 * 2);
         let most = u32::try_from(share).unwrap_or(u32::MAX).saturating_sub(SMALL_RESERVE);
@@ -102,9 +102,11 @@ impl Admission {
     /// Resizes the window of small proposals towards its target, as far as the recent throughput
     /// fills it. On a link with little bandwidth, more proposals in flight would only time out.
     pub(in crate::replica) fn on_tick(&self, tick: Duration) {
-        let kept = PROVEN_MILLIS.saturating_sub(tick.as_millis().try_into().unwrap_or(u64::MAX));
+        let kept = THROUGHPUT_PERIOD_MILLIS
+            .saturating_sub(tick.as_millis().try_into().unwrap_or(u64::MAX));
         self.small.lane.resize(|done| {
-            let proven = self.proven.load(Ordering::Relaxed) / PROVEN_MILLIS * kept + done;
+            let proven =
+                self.proven.load(Ordering::Relaxed) / THROUGHPUT_PERIOD_MILLIS * kept + done;
             self.proven.store(proven, Ordering::Relaxed);
             proven.min(self.wanted.load(Ordering::Relaxed)).max(scaled(SMALL_WINDOW).into())
         });
@@ -120,14 +122,15 @@ impl Admission {
         clock: &dyn Clock,
         limit: Duration,
     ) -> Result<Ticket, Unavailable> {
-        let Part { lane, waiting_bytes } = if cost < LARGE { &self.small } else { &self.large };
+        let ProposalLane { lane, waiting_bytes } =
+            if cost < LARGE_COST_MIN { &self.small } else { &self.large };
         let mut ticket = lane.join(Flow::current(), cost);
         if !ticket.is_waiting() {
             return Ok(ticket);
         }
-        let bytes = CALL_BYTES + request.encoded_len();
+        let bytes = CALL_OVERHEAD_BYTES + request.encoded_len();
         let before = waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let _waiting = Waiting(waiting_bytes, bytes);
+        let _waiting = WaitingBytesGuard(waiting_bytes, bytes);
         if before + bytes > budget::scaled(WAITING_BYTES_MAX) {
             return Err(Unavailable::Overloaded);
         }
@@ -174,10 +177,10 @@ mod tests {
             let admit = || admission.admit(&request, MIB / 32, &progress, &SystemClock, LONG);
             Vec::from_iter(std::iter::from_fn(|| admit().now_or_never())).len() / 32
         };
-        admission.follow(Duration::from_millis(30), 3);
+        admission.set_round_trip(Duration::from_millis(30), 3);
         assert_eq!([1, 10, 10, 10].map(fill_after), [3; 4], "a window takes a second");
         let admitted_mib = |(millis, voters)| {
-            admission.follow(Duration::from_millis(millis), voters);
+            admission.set_round_trip(Duration::from_millis(millis), voters);
             [1; 5].map(fill_after)[4]
         };
         let clusters = [(0, 3), (30, 3), (u64::MAX, 3), (30, 4), (30, 5), (30, 9), (2, 3)];
@@ -188,7 +191,7 @@ mod tests {
     fn the_wider_windows_of_all_voters_fit_into_the_limit_of_raft() {
         let admission = Admission::new();
         for voters in 1..=9 {
-            admission.follow(Duration::MAX, voters);
+            admission.set_round_trip(Duration::MAX, voters);
             let wanted = admission.wanted.load(Ordering::Relaxed);
             let each = wanted + u64::from(SMALL_RESERVE + LARGE_WINDOW + LARGE_RESERVE);
             let fits = each * voters as u64 <= UNCOMMITTED_BYTES_MAX as u64;

@@ -1,4 +1,4 @@
-//! [`Forwarded`]: holds proposals from other members while this member cannot accept them.
+//! [`ForwardedProposals`]: holds proposals from other members while this member cannot accept them.
 //!
 //! A leader accepts no proposals during a leadership transfer, but followers keep forwarding theirs
 //! until they learn of its successor. raft would drop those proposals, and their callers would wait
@@ -14,20 +14,20 @@ use crate::budget;
 use kat_proto::kat::peer::Message;
 
 /// The maximum bytes of queued forwarded proposals. A further one is dropped; its caller times out.
-const BYTES_MAX: usize = 64 << 20;
+const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
 /// Forwarded proposals that wait for a leader to accept them, the oldest first.
 #[derive(Default)]
-pub(in crate::replica) struct Forwarded {
+pub(in crate::replica) struct ForwardedProposals {
     waiting: VecDeque<(Duration, Message)>,
     bytes: usize,
 }
 
-impl Forwarded {
+impl ForwardedProposals {
     /// Queues a forwarded proposal that has arrived at `now`, or drops it if the queue is full.
     pub(in crate::replica) fn push(&mut self, message: Message, now: Duration) {
         let bytes = message.encoded_len();
-        if self.bytes + bytes > budget::scaled_queue(BYTES_MAX) {
+        if self.bytes + bytes > budget::scaled_queue(FORWARDED_BYTES_MAX) {
             tracing::debug!(
                 from = message.from,
                 "dropped a proposal: too many are waiting for a leader"
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn old_proposals_are_dropped() {
         let at = Duration::from_secs;
-        let mut forwarded = Forwarded::default();
+        let mut forwarded = ForwardedProposals::default();
         for second in 1..=3 {
             let message = Message { from: second, ..Message::default() };
             forwarded.push(message, at(second));

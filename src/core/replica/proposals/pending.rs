@@ -1,4 +1,4 @@
-//! [`Pending`]: the callers that wait for the outcome of a proposal.
+//! [`PendingProposals`]: the callers that wait for the outcome of a proposal.
 //!
 //! Proposals are numbered (`count`), and all have the same timeout. So the waiters are in one queue
 //! that is ordered both by number and by deadline. A waiter is found by its offset in the queue,
@@ -22,12 +22,12 @@ const WAITERS_MAX: usize = 1 << 16;
 ///
 /// - Every waiter is answered once: by the applier, because raft refused the proposal, or by a
 ///   timeout.
-pub(in crate::replica) struct Pending {
+pub(in crate::replica) struct PendingProposals {
     ring: Mutex<Ring>,
 }
 
 /// The maximum number of callers waiting for a membership change. More get "too many requests".
-const UNTIMED_MAX: usize = 256;
+const UNTIMED_WAITERS_MAX: usize = 256;
 
 struct Ring {
     /// The proposal number of the first slot in `places`.
@@ -51,9 +51,9 @@ struct Waiter {
     runtime: Option<Handle>,
 }
 
-impl Pending {
+impl PendingProposals {
     /// Creates an empty set of waiters. Proposal numbers begin at 1.
-    pub(in crate::replica) fn new() -> Pending {
+    pub(in crate::replica) fn new() -> PendingProposals {
         let ring = Ring {
             first: 1,
             places: VecDeque::new(),
@@ -62,7 +62,7 @@ impl Pending {
             untimed: BTreeMap::new(),
             is_closed: false,
         };
-        Pending { ring: Mutex::new(ring) }
+        PendingProposals { ring: Mutex::new(ring) }
     }
 
     /// Registers a caller that waits until `deadline`, and returns its proposal number.
@@ -120,7 +120,7 @@ impl Pending {
             return Err(Unavailable::Stopped);
         }
         ring.untimed.retain(|_, waiter| !waiter.answer.is_closed());
-        if ring.untimed.len() >= UNTIMED_MAX {
+        if ring.untimed.len() >= UNTIMED_WAITERS_MAX {
             return Err(Unavailable::Overloaded);
         }
         // The waiter needs a unique number, so it uses up an empty slot of the timed queue.
@@ -315,7 +315,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn wait(pending: &Pending, deadline: Duration) -> (u64, oneshot::Receiver<Outcome>) {
+    fn wait(pending: &PendingProposals, deadline: Duration) -> (u64, oneshot::Receiver<Outcome>) {
         let (tx, rx) = oneshot::channel();
         (pending.register(tx, deadline).expect("there is room"), rx)
     }
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn every_waiter_gets_its_own_answer_in_any_order() {
-        let pending = Pending::new();
+        let pending = PendingProposals::new();
         let mut waiters: Vec<_> = (0..5).map(|_| wait(&pending, SECOND)).collect();
         assert_eq!(waiters.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         pending.complete([3, 1, 2].into_iter().map(|count| (count, Ok(Reply::Done))));
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn only_those_whose_time_is_up_time_out() {
-        let pending = Pending::new();
+        let pending = PendingProposals::new();
         let (first, mut early) = wait(&pending, SECOND);
         let (second, _) = wait(&pending, SECOND);
         let (_, mut late) = wait(&pending, 2 * SECOND);
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn an_old_proposal_gives_up_its_ticket_if_it_was_overtaken_or_the_log_is_idle() {
-        let (pending, lane) = (Pending::new(), Lane::new(1, 0));
+        let (pending, lane) = (PendingProposals::new(), Lane::new(1, 0));
         let has_room = || !lane.join(Flow::default(), 1).is_waiting();
         let propose = |deadline| {
             let ticket = Some(lane.join(Flow::default(), 1));
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn a_full_ring_refuses_and_a_closed_one_too() {
-        let pending = Pending::new();
+        let pending = PendingProposals::new();
         let waiters: Vec<_> = (0..WAITERS_MAX).map(|_| wait(&pending, SECOND)).collect();
         let (tx, _rx) = oneshot::channel();
         assert_eq!(pending.register(tx, SECOND), Err(Unavailable::Overloaded));

@@ -22,7 +22,8 @@ impl Replica {
         let (admission, voters) = (&self.shared().admission, self.reader().voters());
         let mut round_trips = admission.round_trips.lock();
         round_trips.add(member, round_trip);
-        admission.follow(round_trips.of_commit(&voters, self.status().leader), voters.len());
+        admission
+            .set_round_trip(round_trips.of_commit(&voters, self.status().leader), voters.len());
     }
 
     /// Queues a proposal without admission control, and returns the receiver of its outcome. The
@@ -100,7 +101,7 @@ impl Replica {
         if progress.flush_lag.is_excessive() && matches!(request, Request::Put(_) | Request::Txn(_))
         {
             let flushed = progress.until(|| !progress.flush_lag.is_excessive());
-            Box::pin(shared.clock.timeout(flush_lag::DELAY_MAX, flushed)).await;
+            Box::pin(shared.clock.timeout(flush_lag::WRITE_DELAY_MAX, flushed)).await;
         }
         Ok(Some(ticket))
     }

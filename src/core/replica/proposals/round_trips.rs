@@ -9,7 +9,7 @@ use std::time::Duration;
 use kat_proto::ids::MemberId;
 
 /// The round-trip samples kept per member. The shortest counts, as a busy member responds late.
-const SAMPLES: usize = 8;
+const SAMPLES_PER_MEMBER: usize = 8;
 
 /// The recent round-trip times to the other voters.
 #[derive(Default)]
@@ -21,7 +21,7 @@ impl RoundTrips {
         let Some(sample) = sample else { return drop(self.0.remove(&member)) };
         let samples = self.0.entry(member).or_default();
         samples.push_front(sample);
-        samples.truncate(SAMPLES);
+        samples.truncate(SAMPLES_PER_MEMBER);
     }
 
     /// Estimates the network time of a commit: the round trip to the leader, plus the round trip to
@@ -50,7 +50,7 @@ mod tests {
         assert_eq!([after(2, Some(1), 1), after(3, Some(30), 1), after(2, Some(90), 1)], [1; 3]);
         assert_eq!(after(3, Some(30), 3), 31);
         assert_eq!([after(2, None, 1), after(4, Some(1), 1)], [30; 2]);
-        let later: Vec<_> = (0..SAMPLES).map(|_| after(3, Some(50), 1)).collect();
-        assert_eq!(later[SAMPLES - 2..], [30, 50]);
+        let later: Vec<_> = (0..SAMPLES_PER_MEMBER).map(|_| after(3, Some(50), 1)).collect();
+        assert_eq!(later[SAMPLES_PER_MEMBER - 2..], [30, 50]);
     }
 }

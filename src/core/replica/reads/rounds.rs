@@ -1,4 +1,4 @@
-//! [`Reads`]: linearizable reads that wait for raft's read index.
+//! [`ReadIndexRounds`]: linearizable reads that wait for raft's read index.
 //!
 //! One ReadIndex round is in flight for all reads that arrived before it, while later reads wait
 //! for the next round (raft thesis §6.4). raft silently drops a request when there is no leader, or
@@ -17,7 +17,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 ///
 /// - A repeated round gets a new number. A response to any of its numbers is valid for all its
 ///   reads, because they arrived before the first request.
-pub(in crate::replica) struct Reads {
+pub(in crate::replica) struct ReadIndexRounds {
     patience: Duration,
     last_round: u64,
     in_flight: Option<Round>,
@@ -42,14 +42,21 @@ struct Read {
     counts: bool,
 }
 
-impl Reads {
+impl ReadIndexRounds {
     /// Creates an empty queue, whose reads time out after `patience`.
-    pub(in crate::replica) fn new(patience: Duration) -> Reads {
-        Reads { patience, last_round: 0, in_flight: None, forming: Vec::new(), slow: 0, failed: 0 }
+    pub(in crate::replica) fn new(patience: Duration) -> ReadIndexRounds {
+        ReadIndexRounds {
+            patience,
+            last_round: 0,
+            in_flight: None,
+            forming: Vec::new(),
+            slow: 0,
+            failed: 0,
+        }
     }
 
     /// Queues a client's read for the next ReadIndex round.
-    pub(in crate::replica) fn ask(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
+    pub(in crate::replica) fn push(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
         self.forming.push(Read { answer, deadline: now + self.patience, counts: true });
     }
 
@@ -89,7 +96,7 @@ impl Reads {
     }
 
     /// Has the round in flight repeated at once, because raft may have dropped it.
-    pub(in crate::replica) fn ask_again(&mut self) {
+    pub(in crate::replica) fn retry_round(&mut self) {
         if let Some(round) = &mut self.in_flight {
             round.asks_again = true;
         }
@@ -140,15 +147,15 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(5);
 
-    fn ask(reads: &mut Reads, now: Duration) -> oneshot::Receiver<LogIndex> {
+    fn ask(reads: &mut ReadIndexRounds, now: Duration) -> oneshot::Receiver<LogIndex> {
         let (tx, rx) = oneshot::channel();
-        reads.ask(tx, now);
+        reads.push(tx, now);
         rx
     }
 
     #[test]
     fn one_round_is_in_flight_and_one_is_forming() {
-        let mut reads = Reads::new(PATIENCE);
+        let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut first = ask(&mut reads, Duration::ZERO);
         assert_eq!(reads.next_round(Duration::ZERO), Some(1));
         let mut second = ask(&mut reads, Duration::ZERO);
@@ -165,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_round_that_raft_dropped_is_asked_for_again() {
-        let mut reads = Reads::new(PATIENCE);
+        let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut read = ask(&mut reads, Duration::ZERO);
         assert_eq!(reads.next_round(Duration::ZERO), Some(1));
         assert_eq!(reads.next_round(RETRY_AFTER - Duration::from_millis(1)), None);
@@ -179,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_probe_is_neither_slow_nor_failed() {
-        let (mut reads, (answer, _index)) = (Reads::new(PATIENCE), oneshot::channel());
+        let (mut reads, (answer, _index)) = (ReadIndexRounds::new(PATIENCE), oneshot::channel());
         reads.probe(answer, Duration::ZERO);
         reads.next_round(Duration::ZERO);
         assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
@@ -192,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_read_whose_time_is_up_is_dropped() {
-        let mut reads = Reads::new(PATIENCE);
+        let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut in_flight = ask(&mut reads, Duration::ZERO);
         reads.next_round(Duration::ZERO);
         let mut forming = ask(&mut reads, Duration::from_secs(1));

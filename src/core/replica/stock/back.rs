@@ -1,4 +1,4 @@
-//! [`Leaving`]: exports a stopped member in the compatible phase as the files of stock etcd.
+//! [`EtcdExport`]: exports a stopped member in the compatible phase as the files of stock etcd.
 //!
 //! The store becomes the bbolt database and a `.snap` file, at its current applied index. All later
 //! entries go into the WAL, with the same term and vote.
@@ -14,7 +14,7 @@ use super::wal::Writer;
 use crate::consensus::{self, Identity, transfer};
 use crate::engine::Engine;
 use crate::replica::open::{Engines, apply_committed};
-use crate::store::stock::{self, Subject, View};
+use crate::store::stock::{self, EtcdEntryKind, ExportPosition};
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{self, SnapshotRecord};
@@ -34,35 +34,35 @@ pub enum NoWayBack {
     Io(#[from] io::Error),
 }
 
-impl From<consensus::Damaged> for NoWayBack {
-    fn from(why: consensus::Damaged) -> NoWayBack {
+impl From<consensus::RaftLogError> for NoWayBack {
+    fn from(why: consensus::RaftLogError) -> NoWayBack {
         NoWayBack::Damaged(why.to_string())
     }
 }
 
 /// The export of a stopped member to etcd's files, after checking that it can go back to etcd.
-pub struct Leaving {
+pub struct EtcdExport {
     log: Arc<dyn Engine>,
     state: Arc<dyn Engine>,
     identity: Identity,
-    view: View,
+    view: ExportPosition,
     log_bytes: u64,
 }
 
-impl Leaving {
+impl EtcdExport {
     /// Checks that etcd can continue a member's log. If etcd 3.4 would misread an entry, the
     /// committed entries are applied first, and the check is repeated.
-    pub fn new(engines: &Engines) -> Result<Leaving, NoWayBack> {
-        match Leaving::check(engines) {
+    pub fn new(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
+        match EtcdExport::check(engines) {
             Err(NoWayBack::Misread(_)) => {
                 apply_committed(engines).map_err(|why| NoWayBack::Damaged(why.to_string()))?;
-                Leaving::check(engines)
+                EtcdExport::check(engines)
             }
             checked => checked,
         }
     }
 
-    fn check(engines: &Engines) -> Result<Leaving, NoWayBack> {
+    fn check(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
         let (log, generation) = (Arc::clone(&engines.log), consensus::generation(&*engines.log)?);
         let missing = |what: String| NoWayBack::Damaged(format!("{what} is missing"));
         if !engines.states.exists(generation) {
@@ -87,13 +87,13 @@ impl Leaving {
             let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);
             match read_subject(entry) {
                 _ if is_own => Err(NoWayBack::Finishing),
-                Ok(Subject::MembersSince35 | Subject::PasswordHash) if is_34 => {
+                Ok(EtcdEntryKind::MembersSince35 | EtcdEntryKind::PasswordHash) if is_34 => {
                     Err(NoWayBack::Misread(index))
                 }
                 _ => Ok(()),
             }
         })?;
-        Ok(Leaving { log, state, identity, view, log_bytes })
+        Ok(EtcdExport { log, state, identity, view, log_bytes })
     }
 
     pub fn identity(&self) -> Identity {

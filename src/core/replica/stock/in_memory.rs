@@ -6,15 +6,15 @@ use std::io::Cursor;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::back::Leaving;
+use super::back::EtcdExport;
 use super::log::EtcdLog;
-use super::members::Base;
+use super::members::SnapMembership;
 use super::snap::read_base;
 use super::takeover::Takeover;
 use crate::consensus::set_first_boot;
 use crate::replica::failure::Outcome;
 use crate::replica::open::Engines;
-use crate::replica::received::Received;
+use crate::replica::received::ReceivedSnapshot;
 use crate::replica::replica::Replica;
 use crate::store::stock::{self, Limits};
 use kat_proto::kat::peer;
@@ -33,7 +33,7 @@ pub struct EtcdFiles {
 impl EtcdFiles {
     /// Converts a stopped kat member to etcd's files; `None` if it cannot go back to etcd.
     pub fn of(engines: &Engines) -> Option<EtcdFiles> {
-        let member = Leaving::new(engines).ok()?;
+        let member = EtcdExport::new(engines).ok()?;
         let mut files = EtcdFiles { snap: member.snap(), ..EtcdFiles::default() };
         member.write_database(&mut files.database).ok()?;
         member.write_wal(&mut files.wal).ok()?;
@@ -53,7 +53,7 @@ impl EtcdFiles {
         let mut facts = stock::inspect(Cursor::new(&self.database))?;
         let base = match log.snapshots().next().zip(self.snap.clone()) {
             Some(((index, _), file)) => read_base(index, Bytes::from(file), facts.needs_roster())?,
-            None => Base::empty(facts.needs_roster()),
+            None => SnapMembership::empty(facts.needs_roster()),
         };
         let mut takeover = Takeover::new(log, &mut facts, base, Limits::default())?;
         let state = engines.states.open(0)?;
@@ -84,7 +84,7 @@ pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>>
 ///
 /// # Panics
 /// The member refuses the snapshot.
-pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> Received {
+pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> ReceivedSnapshot {
     replica.import_etcd(message, Cursor::new(database)).expect("a member has written the snapshot")
 }
 

@@ -7,33 +7,35 @@ use std::io::{Read, Seek};
 
 use prost::Message;
 
-use super::unfit::{Unfit, damaged};
+use super::unfit::{TakeoverError, damaged};
 use super::wal::{self, Reader};
 use crate::consensus::{Identity, transfer};
-use crate::store::stock::{Facts, Subject, Unreadable, is_etcd_entry, subject};
+use crate::store::stock::{
+    EtcdEntryKind, EtcdMetadata, UnreadableEtcdData, is_etcd_entry, subject,
+};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{self, Record, SnapshotRecord};
 use kat_proto::kat::peer::{self, EntryType};
 
 /// The exclusive upper bound of an index or term in a WAL, so that raft's sums cannot overflow.
-const COUNT_MAX: u64 = 1 << 62;
+const INDEX_OR_TERM_MAX: u64 = 1 << 62;
 
 /// The metadata of one WAL entry: its index, term and size, and its location in the WAL files.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Located {
+pub(super) struct WalEntryLocation {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) bytes: u64,
     /// The kind of state that the entry changes; `None` if kat cannot read the entry.
-    pub(super) subject: Option<Subject>,
+    pub(super) subject: Option<EtcdEntryKind>,
     file: usize,
     offset: u64,
 }
 
 #[derive(Clone, Copy)]
 enum Event {
-    Entry(Located),
+    Entry(WalEntryLocation),
     /// A snapshot record, with its index and term.
     Snapshot(u64, u64),
 }
@@ -48,17 +50,17 @@ pub struct EtcdLog<F> {
 }
 
 /// The entries and the hard state of a WAL, aligned with the applied index of etcd's database.
-pub(super) struct Aligned {
+pub(super) struct AlignedLog {
     /// The index and term of the last entry that the database holds.
     pub(super) position: (LogIndex, Term),
     /// Consecutive entries. If there are any, they include `position` or begin right after it.
-    pub(super) entries: Vec<Located>,
+    pub(super) entries: Vec<WalEntryLocation>,
     pub(super) hard_state: peer::HardState,
 }
 
 impl<F: Read + Seek> EtcdLog<F> {
     /// Reads and verifies the files of a WAL, given as `(name, file)` with the oldest first.
-    pub fn read(files: Vec<(String, F)>) -> Result<EtcdLog<F>, Unfit> {
+    pub fn read(files: Vec<(String, F)>) -> Result<EtcdLog<F>, TakeoverError> {
         let identity = Identity { cluster: ClusterId(0), member: MemberId(0) };
         let (hard_state, events) = Default::default();
         let mut log =
@@ -68,7 +70,7 @@ impl<F: Read + Seek> EtcdLog<F> {
             let is_last = log.files.len() + 1 == count;
             let read = reader.read(&mut file, is_last, |offset, record| log.take(offset, record));
             read.map_err(|why| match why {
-                Unfit::Damaged(why) => damaged(format!("{name}: {why}")),
+                TakeoverError::Damaged(why) => damaged(format!("{name}: {why}")),
                 other => other,
             })?;
             log.files.push(file);
@@ -79,7 +81,7 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(log)
     }
 
-    fn take(&mut self, offset: u64, record: Record) -> Result<(), Unfit> {
+    fn take(&mut self, offset: u64, record: Record) -> Result<(), TakeoverError> {
         let numbers = match record.kind() {
             Kind::Identity => {
                 let etcd_log::Identity { member, cluster } = decode(record)?;
@@ -95,7 +97,7 @@ impl<F: Read + Seek> EtcdLog<F> {
                 let (index, term, bytes) = (entry.index, entry.term, entry.data.len() as u64);
                 self.has_commands |= entry.r#type() != EntryType::ConfChange;
                 let (file, subject) = (self.files.len(), read_subject(entry).ok());
-                let located = Located { index, term, bytes, subject, file, offset };
+                let located = WalEntryLocation { index, term, bytes, subject, file, offset };
                 self.events.push(Event::Entry(located));
                 // There is no entry 0.
                 [index.wrapping_sub(1), term.wrapping_sub(1)]
@@ -111,7 +113,7 @@ impl<F: Read + Seek> EtcdLog<F> {
             }
             Kind::Checksum | Kind::None => return Ok(()),
         };
-        match numbers.iter().all(|number| *number < COUNT_MAX) {
+        match numbers.iter().all(|number| *number < INDEX_OR_TERM_MAX) {
             true => Ok(()),
             false => Err(damaged(format!("the record at byte {offset} has a bad index or term"))),
         }
@@ -139,23 +141,26 @@ impl<F: Read + Seek> EtcdLog<F> {
     }
 
     /// Reads a whole entry from its location in the WAL files.
-    pub(super) fn entry(&mut self, located: &Located) -> Result<peer::Entry, Unfit> {
+    pub(super) fn entry(
+        &mut self,
+        located: &WalEntryLocation,
+    ) -> Result<peer::Entry, TakeoverError> {
         decode(wal::read_at(&mut self.files[located.file], located.offset)?)
     }
 
     /// Returns an error for an entry that kat cannot read.
-    pub(super) fn check(&mut self, located: &Located) -> Result<(), Unfit> {
+    pub(super) fn check(&mut self, located: &WalEntryLocation) -> Result<(), TakeoverError> {
         if located.subject.is_none() {
             read_subject(self.entry(located)?)
-                .map_err(|why| Unfit::of_entry(located.index, why))?;
+                .map_err(|why| TakeoverError::of_entry(located.index, why))?;
         }
         Ok(())
     }
 
     /// Finds the entries that continue from the database's applied index, and their hard state.
-    pub(super) fn align(&self, database: &Facts) -> Result<Aligned, Unfit> {
+    pub(super) fn align(&self, database: &EtcdMetadata) -> Result<AlignedLog, TakeoverError> {
         let applied = database.index.0;
-        if applied.max(database.term.0) >= COUNT_MAX {
+        if applied.max(database.term.0) >= INDEX_OR_TERM_MAX {
             return Err(damaged("the database has a bad index or term"));
         }
         let mut entries = self.resolve(applied)?;
@@ -189,12 +194,12 @@ impl<F: Read + Seek> EtcdLog<F> {
         if last.1 > hard_state.term {
             (hard_state.term, hard_state.vote) = (last.1, 0);
         }
-        Ok(Aligned { position: (LogIndex(applied), Term(term)), entries, hard_state })
+        Ok(AlignedLog { position: (LogIndex(applied), Term(term)), entries, hard_state })
     }
 
     /// Returns the entries that no later record has overwritten, starting after the last gap.
-    fn resolve(&self, applied: u64) -> Result<Vec<Located>, Unfit> {
-        let mut entries: Vec<Located> = Vec::new();
+    fn resolve(&self, applied: u64) -> Result<Vec<WalEntryLocation>, TakeoverError> {
+        let mut entries: Vec<WalEntryLocation> = Vec::new();
         for event in &self.events {
             match *event {
                 Event::Entry(entry) => {
@@ -224,21 +229,21 @@ impl<F: Read + Seek> EtcdLog<F> {
 }
 
 /// Returns the entry with `index` in a slice of consecutive entries.
-fn find(entries: &[Located], index: u64) -> Option<&Located> {
+fn find(entries: &[WalEntryLocation], index: u64) -> Option<&WalEntryLocation> {
     entries.get(usize::try_from(index.checked_sub(entries.first()?.index)?).ok()?)
 }
 
-fn decode<T: Message + Default>(record: Record) -> Result<T, Unfit> {
+fn decode<T: Message + Default>(record: Record) -> Result<T, TakeoverError> {
     T::decode(record.data).map_err(damaged)
 }
 
 /// Returns the kind of state that an entry changes. Fails unless it is an etcd entry that kat can
 /// apply.
-pub(super) fn read_subject(entry: peer::Entry) -> Result<Subject, Unreadable> {
+pub(super) fn read_subject(entry: peer::Entry) -> Result<EtcdEntryKind, UnreadableEtcdData> {
     let is_known = entry.r#type() != EntryType::ConfChangeV2 && entry.context.is_empty();
-    let data = transfer::payload(entry).map_err(Unreadable::Malformed)?;
+    let data = transfer::payload(entry).map_err(UnreadableEtcdData::Malformed)?;
     if !is_known || !data.is_empty() && !is_etcd_entry(&data) {
-        return Err(Unreadable::Malformed("etcd writes no such entry".to_owned()));
+        return Err(UnreadableEtcdData::Malformed("etcd writes no such entry".to_owned()));
     }
     subject(&data)
 }

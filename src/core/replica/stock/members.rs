@@ -3,23 +3,27 @@
 
 use bytes::Bytes;
 
-use super::unfit::Unfit;
-use crate::store::stock::{Facts, Limits, Roster, Updates, Votes};
+use super::unfit::TakeoverError;
+use crate::store::stock::{EtcdMetadata, LearnerFlagOnUpdate, Limits, RaftConfiguration, Roster};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::LogIndex;
 
 /// The index and the membership in etcd's newest `.snap` file, from which the WAL is replayed.
-pub struct Base {
+pub struct SnapMembership {
     pub(crate) index: LogIndex,
     /// The member list of the v2 store, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
-    pub(crate) votes: Option<Votes>,
+    pub(crate) votes: Option<RaftConfiguration>,
 }
 
-impl Base {
+impl SnapMembership {
     /// Returns the base for a member without a `.snap` file: the state before the first entry.
-    pub fn empty(needs_roster: bool) -> Base {
-        Base { index: LogIndex(0), roster: needs_roster.then(Roster::default), votes: None }
+    pub fn empty(needs_roster: bool) -> SnapMembership {
+        SnapMembership {
+            index: LogIndex(0),
+            roster: needs_roster.then(Roster::default),
+            votes: None,
+        }
     }
 }
 
@@ -31,25 +35,25 @@ pub(super) type Change = (u64, Bytes);
 pub(super) struct Configuration {
     /// The members as etcd lists them.
     pub(super) roster: Roster,
-    pub(super) votes: Votes,
+    pub(super) votes: RaftConfiguration,
 }
 
 impl Configuration {
     /// Returns the configuration at the database's last entry. `changes` are the membership entries
     /// between `base` and that entry; `None` if the WAL lacks some.
     pub(super) fn of(
-        base: Base,
+        base: SnapMembership,
         changes: Option<&[Change]>,
-        database: &Facts,
+        database: &EtcdMetadata,
         limits: Limits,
-    ) -> Result<Configuration, Unfit> {
+    ) -> Result<Configuration, TakeoverError> {
         let Some(roster) = base.roster else {
             return Ok(Configuration::of_database(base.votes, changes, database));
         };
-        let votes = base.votes.unwrap_or_else(|| Votes::of_list(&roster.members()));
+        let votes = base.votes.unwrap_or_else(|| RaftConfiguration::of_list(&roster.members()));
         let (base, changes) = (Configuration { roster, votes }, changes.unwrap_or_default());
-        let older = base.clone().replay(changes, limits, Updates::OverwriteRole)?;
-        let newer = base.replay(changes, limits, Updates::KeepRole)?;
+        let older = base.clone().replay(changes, limits, LearnerFlagOnUpdate::OverwriteRole)?;
+        let newer = base.replay(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
         // No file names the patch release, but from 3.5 on the database records the result.
         let is_older = database.votes.as_ref().is_none_or(|it| *it == older.votes);
         let is_known = database.votes.is_none() || older.votes != newer.votes;
@@ -58,14 +62,14 @@ impl Configuration {
 
     /// Takes the member list from the database, which is authoritative from etcd 3.6 on.
     fn of_database(
-        base: Option<Votes>,
+        base: Option<RaftConfiguration>,
         changes: Option<&[Change]>,
-        database: &Facts,
+        database: &EtcdMetadata,
     ) -> Configuration {
         let (list, recorded) = (&database.members, database.votes.clone().unwrap_or_default());
         let mut votes = base.unwrap_or_default();
         match changes {
-            _ if database.storage >= Some((3, 7)) => votes = Votes::of_list(list),
+            _ if database.storage >= Some((3, 7)) => votes = RaftConfiguration::of_list(list),
             Some(changes) => {
                 changes.iter().for_each(|(_, data)| votes.follow_applied(data, list, &recorded));
             }
@@ -79,24 +83,24 @@ impl Configuration {
         mut self,
         changes: &[Change],
         limits: Limits,
-        updates: Updates,
-    ) -> Result<Configuration, Unfit> {
+        updates: LearnerFlagOnUpdate,
+    ) -> Result<Configuration, TakeoverError> {
         for (index, data) in changes {
             let followed = self.roster.follow(&mut self.votes, data, limits, updates);
-            followed.map_err(|why| Unfit::of_entry(*index, why))?;
+            followed.map_err(|why| TakeoverError::of_entry(*index, why))?;
         }
         Ok(self)
     }
 
     /// Refuses a member list whose members differ from raft's configuration. kat would then check
     /// membership changes against another list than stock members do.
-    pub(super) fn check(&self) -> Result<(), Unfit> {
+    pub(super) fn check(&self) -> Result<(), TakeoverError> {
         let list = self.roster.members();
         if let Some(voter) = self.votes.unlisted_voter(&list) {
-            return Err(Unfit::UnlistedVoter(voter));
+            return Err(TakeoverError::UnlistedVoter(voter));
         }
-        let strangers = self.votes.strangers(&list);
-        if strangers.is_empty() { Ok(()) } else { Err(Unfit::Strangers(strangers)) }
+        let strangers = self.votes.unknown_members(&list);
+        if strangers.is_empty() { Ok(()) } else { Err(TakeoverError::Strangers(strangers)) }
     }
 
     /// Returns the members whose listed role, voter or learner, differs from their role in raft.
@@ -111,16 +115,24 @@ impl Configuration {
     ///
     /// # Errors
     /// Stock etcd members may have derived different voters from `changes`.
-    pub(super) fn after(&self, changes: &[Change], limits: Limits) -> Result<Roster, Unfit> {
+    pub(super) fn after(
+        &self,
+        changes: &[Change],
+        limits: Limits,
+    ) -> Result<Roster, TakeoverError> {
         let mut own = self.clone();
         self.votes.assign(self.roster.members()).into_iter().for_each(|it| own.roster.set(it));
-        let own = own.replay(changes, limits, Updates::KeepRole)?;
+        let own = own.replay(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
         let is_fixed = self.roster.version().is_some_and(|version| version.starts_with("3.7."));
-        let updates = if is_fixed { Updates::KeepRole } else { Updates::OverwriteRole };
+        let updates = if is_fixed {
+            LearnerFlagOnUpdate::KeepRole
+        } else {
+            LearnerFlagOnUpdate::OverwriteRole
+        };
         let stock = self.clone().replay(changes, limits, updates)?;
         match own.votes.voters().eq(stock.votes.voters()) {
             true => Ok(own.roster),
-            false => Err(Unfit::OpenPromotion),
+            false => Err(TakeoverError::OpenPromotion),
         }
     }
 }
@@ -143,8 +155,8 @@ mod tests {
         text.split_whitespace().map(member).collect()
     }
 
-    fn votes(text: &str) -> Option<Votes> {
-        (!text.is_empty()).then(|| Votes::of_list(&list(text)))
+    fn votes(text: &str) -> Option<RaftConfiguration> {
+        (!text.is_empty()).then(|| RaftConfiguration::of_list(&list(text)))
     }
 
     /// Reads changes. `v` and `l` add, `p` promotes and `r` removes a member; `u` updates it as
@@ -169,19 +181,19 @@ mod tests {
 
     /// Describes the members that kat begins with. The script has the release, the list, raft's
     /// snapshot, the applied changes (`?` if unknown), the recorded configuration, and the tail.
-    fn take_over(script: &str) -> Result<String, Unfit> {
+    fn take_over(script: &str) -> Result<String, TakeoverError> {
         let parts: Vec<_> = script.split('|').map(str::trim).collect();
         let [minor, listed, raft, applied, recorded, tail] = parts[..] else { panic!("{script}") };
         let (version, minor) = (format!("3.{minor}.0"), minor.parse().unwrap());
-        let database = Facts {
+        let database = EtcdMetadata {
             storage: (minor >= 6).then_some((3, minor)),
             cluster_version: Some(version.clone()),
             members: list(listed),
             votes: votes(recorded),
-            ..Facts::default()
+            ..EtcdMetadata::default()
         };
         let roster = (minor < 6).then(|| Roster::new(list(listed), Some(&version)));
-        let base = Base { index: LogIndex(1), roster, votes: votes(raft) };
+        let base = SnapMembership { index: LogIndex(1), roster, votes: votes(raft) };
         let applied = (applied != "?").then(|| changes(applied));
         let found = Configuration::of(base, applied.as_deref(), &database, Limits::default())?;
         found.check()?;

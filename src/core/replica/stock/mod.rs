@@ -25,13 +25,17 @@ mod tests;
 mod unfit;
 mod wal;
 
-pub use self::back::{Leaving, NoWayBack};
+pub use self::back::{EtcdExport, NoWayBack};
 pub use self::log::EtcdLog;
-pub use self::members::Base;
+pub use self::members::SnapMembership;
 #[cfg(any(test, feature = "testing"))]
 pub use self::snap::read_snap;
 pub use self::snap::{SNAP_BYTES_MAX, read_base};
 pub use self::takeover::Takeover;
-pub use self::unfit::Unfit;
+pub use self::unfit::TakeoverError;
 #[cfg(any(test, feature = "testing"))]
 pub use self::wal::Writer as WalWriter;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{EtcdExport as Leaving, SnapMembership as Base, TakeoverError as Unfit};

@@ -2,9 +2,9 @@
 
 use std::io::{Read, Seek};
 
-use super::log::{Aligned, EtcdLog};
-use super::unfit::Unfit;
-use crate::store::stock::{Review, Subject};
+use super::log::{AlignedLog, EtcdLog};
+use super::unfit::TakeoverError;
+use crate::store::stock::{EtcdEntryKind, WalReview};
 use kat_proto::ids::LogIndex;
 
 /// Returns the index of the first unapplied entry whose result depends on the etcd release.
@@ -14,14 +14,14 @@ use kat_proto::ids::LogIndex;
 /// snapshot.
 pub(super) fn review<F: Read + Seek>(
     log: &mut EtcdLog<F>,
-    aligned: &mut Aligned,
+    aligned: &mut AlignedLog,
     kept: usize,
-    review: &mut Review<impl Read + Seek>,
-) -> Result<Option<LogIndex>, Unfit> {
+    review: &mut WalReview<impl Read + Seek>,
+) -> Result<Option<LogIndex>, TakeoverError> {
     let (position, first) = (aligned.position.0.0, aligned.entries.len() - kept);
     let entries = &mut aligned.entries[first..];
     let (applied, tail) = entries.split_at_mut(entries.partition_point(|it| it.index <= position));
-    let is_request = |subject: Option<Subject>| subject != Some(Subject::Members);
+    let is_request = |subject: Option<EtcdEntryKind>| subject != Some(EtcdEntryKind::Members);
     for entry in applied.iter_mut().rev().filter(|it| is_request(it.subject)) {
         if !review.may_be_sent(&log.entry(entry)?.data) {
             entry.subject = None;

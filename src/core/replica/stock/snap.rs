@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::members::Base;
+use super::members::SnapMembership;
 use crate::replica::snapshots::conf_state;
-use crate::store::stock::{Roster, Unreadable, View, Votes};
+use crate::store::stock::{ExportPosition, RaftConfiguration, Roster, UnreadableEtcdData};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::etcd_log::SnapshotFile;
 use kat_proto::kat::peer;
@@ -16,34 +16,38 @@ pub const SNAP_BYTES_MAX: u64 = 64 << 20;
 
 /// Decodes the `.snap` file at `index`: raft's configuration and, if `needs_roster`, the member
 /// list of the v2 store.
-pub fn read_base(index: LogIndex, file: Bytes, needs_roster: bool) -> Result<Base, Unreadable> {
+pub fn read_base(
+    index: LogIndex,
+    file: Bytes,
+    needs_roster: bool,
+) -> Result<SnapMembership, UnreadableEtcdData> {
     let snapshot = decode(file)?;
     let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
-    Ok(Base { index, roster, votes: Votes::of_snapshot(&snapshot) })
+    Ok(SnapMembership { index, roster, votes: RaftConfiguration::of_snapshot(&snapshot) })
 }
 
 /// Reads the v2 store in a `.snap` file.
 #[cfg(any(test, feature = "testing"))]
-pub fn read_snap(file: Bytes) -> Result<Roster, Unreadable> {
+pub fn read_snap(file: Bytes) -> Result<Roster, UnreadableEtcdData> {
     Ok(read_base(LogIndex(0), file, true)?.roster.unwrap_or_default())
 }
 
-fn decode(file: Bytes) -> Result<peer::Snapshot, Unreadable> {
-    let malformed = |why: prost::DecodeError| Unreadable::Malformed(why.to_string());
+fn decode(file: Bytes) -> Result<peer::Snapshot, UnreadableEtcdData> {
+    let malformed = |why: prost::DecodeError| UnreadableEtcdData::Malformed(why.to_string());
     let file = SnapshotFile::decode(file).map_err(malformed)?;
     if crc32c::crc32c(&file.data) != file.checksum() {
-        return Err(Unreadable::Malformed("it does not match its checksum".to_owned()));
+        return Err(UnreadableEtcdData::Malformed("it does not match its checksum".to_owned()));
     }
     peer::Snapshot::decode(file.data).map_err(malformed)
 }
 
 /// Encodes the `.snap` file for a view of the store.
-pub(super) fn write_snap(view: &View) -> Vec<u8> {
+pub(super) fn write_snap(view: &ExportPosition) -> Vec<u8> {
     let data = Bytes::from(view.raft_snapshot().encode_to_vec());
     SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()
 }
 
-impl View {
+impl ExportPosition {
     /// Returns the raft snapshot that stock etcd expects with this store.
     pub fn raft_snapshot(&self) -> peer::Snapshot {
         let (index, term) = (self.position.0.0, self.position.1.0);

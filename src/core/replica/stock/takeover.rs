@@ -6,12 +6,14 @@
 
 use std::io::{Read, Seek};
 
-use super::log::{Aligned, EtcdLog, Located};
-use super::members::{Base, Change, Configuration};
-use super::unfit::{Unfit, damaged};
+use super::log::{AlignedLog, EtcdLog, WalEntryLocation};
+use super::members::{Change, Configuration, SnapMembership};
+use super::unfit::{TakeoverError, damaged};
 use crate::consensus::{Identity, transfer};
 use crate::engine::Engine;
-use crate::store::stock::{Facts, Limits, Review, Roster, Source, Subject};
+use crate::store::stock::{
+    EtcdEntryKind, EtcdMetadata, Limits, Roster, TakeoverPosition, WalReview,
+};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, Term};
 
@@ -23,8 +25,8 @@ const KEPT_BYTES_MAX: u64 = 16 << 20;
 /// An etcd WAL that was verified against its database, and is ready to be converted to kat's log.
 pub struct Takeover<F> {
     log: EtcdLog<F>,
-    aligned: Aligned,
-    source: Source,
+    aligned: AlignedLog,
+    source: TakeoverPosition,
     /// The member list and the cluster version after the last entry, including unapplied changes.
     newest: Roster,
     mislisted: Vec<Member>,
@@ -35,10 +37,10 @@ impl<F: Read + Seek> Takeover<F> {
     /// updated to the log's last entry.
     pub fn new(
         mut log: EtcdLog<F>,
-        database: &mut Facts,
-        base: Base,
+        database: &mut EtcdMetadata,
+        base: SnapMembership,
         limits: Limits,
-    ) -> Result<Takeover<F>, Unfit> {
+    ) -> Result<Takeover<F>, TakeoverError> {
         let aligned = log.align(database)?;
         let (entries, applied) = (&aligned.entries, aligned.position.0.0);
         let (before, after) = entries.split_at(entries.partition_point(|it| it.index <= applied));
@@ -57,23 +59,24 @@ impl<F: Read + Seek> Takeover<F> {
         }
         for entry in after {
             log.check(entry)?;
-            if entry.subject == Some(Subject::Condition) {
+            if entry.subject == Some(EtcdEntryKind::Condition) {
                 database.follow(&log.entry(entry)?.data);
             }
         }
         let newest = members.after(&read_changes(&mut log, after, true)?, limits)?;
         let (mislisted, Configuration { roster, votes }) = (members.mislisted(), members);
         let (cluster, position) = (log.identity().cluster, aligned.position);
-        let source = Source { cluster, position, roster: has_roster.then_some(roster), votes };
+        let source =
+            TakeoverPosition { cluster, position, roster: has_roster.then_some(roster), votes };
         Ok(Takeover { log, aligned, source, newest, mislisted })
     }
 
     /// Returns the index of the first unapplied entry whose result depends on the etcd release.
     pub fn review(
         &mut self,
-        review: &mut Review<impl Read + Seek>,
-    ) -> Result<Option<LogIndex>, Unfit> {
-        let kept = kept(&self.aligned).1.len();
+        review: &mut WalReview<impl Read + Seek>,
+    ) -> Result<Option<LogIndex>, TakeoverError> {
+        let kept = entries_to_copy(&self.aligned).1.len();
         super::releases::review(&mut self.log, &mut self.aligned, kept, review)
     }
 
@@ -82,7 +85,7 @@ impl<F: Read + Seek> Takeover<F> {
     }
 
     /// Returns the cluster id, log position and membership with which the database is imported.
-    pub fn source(&self) -> &Source {
+    pub fn source(&self) -> &TakeoverPosition {
         &self.source
     }
 
@@ -103,22 +106,24 @@ impl<F: Read + Seek> Takeover<F> {
 
     /// Returns the total bytes of the entries that are copied to the new log.
     pub fn log_bytes(&self) -> u64 {
-        kept(&self.aligned).1.iter().map(|entry| entry.bytes).sum()
+        entries_to_copy(&self.aligned).1.iter().map(|entry| entry.bytes).sum()
     }
 
     /// Writes kat's log: all unapplied entries, committed or not, and the newest applied ones.
-    pub fn write_log(&mut self, engine: &dyn Engine) -> Result<(), Unfit> {
-        let ((cut, entries), identity) = (kept(&self.aligned), self.identity());
+    pub fn write_log(&mut self, engine: &dyn Engine) -> Result<(), TakeoverError> {
+        let ((cut, entries), identity) = (entries_to_copy(&self.aligned), self.identity());
         let entries = entries.iter().map(|entry| self.log.entry(entry));
         transfer::import(engine, identity, cut, self.aligned.hard_state, entries)
     }
 }
 
 /// Returns the index and term before the new log's first entry, and the entries to copy.
-fn kept(Aligned { position, entries, .. }: &Aligned) -> ((LogIndex, Term), &[Located]) {
+fn entries_to_copy(
+    AlignedLog { position, entries, .. }: &AlignedLog,
+) -> ((LogIndex, Term), &[WalEntryLocation]) {
     let applied = entries.partition_point(|entry| entry.index <= position.0.0);
     let mut bytes = 0;
-    let fits = |entry: &&Located| {
+    let fits = |entry: &&WalEntryLocation| {
         bytes += entry.bytes;
         bytes <= KEPT_BYTES_MAX && entry.subject.is_some()
     };
@@ -132,18 +137,18 @@ fn kept(Aligned { position, entries, .. }: &Aligned) -> ((LogIndex, Term), &[Loc
 /// Reads those of `entries` that change the membership or the cluster version.
 fn read_changes<F: Read + Seek>(
     log: &mut EtcdLog<F>,
-    entries: &[Located],
+    entries: &[WalEntryLocation],
     has_v2_store: bool,
-) -> Result<Vec<Change>, Unfit> {
+) -> Result<Vec<Change>, TakeoverError> {
     let mut changes = Vec::new();
     for entry in entries {
         match entry.subject {
-            Some(Subject::Members | Subject::MembersSince35) => {
+            Some(EtcdEntryKind::Members | EtcdEntryKind::MembersSince35) => {
                 changes.push((entry.index, transfer::payload(log.entry(entry)?).map_err(damaged)?));
             }
             // The database has the result of any unreadable request, except one of the v2 API.
-            None if has_v2_store && matches!(log.check(entry), Err(Unfit::V2Data)) => {
-                return Err(Unfit::V2Data);
+            None if has_v2_store && matches!(log.check(entry), Err(TakeoverError::V2Data)) => {
+                return Err(TakeoverError::V2Data);
             }
             _ => {}
         }

@@ -3,9 +3,9 @@
 use std::io::Cursor;
 
 use super::log::EtcdLog;
-use super::unfit::Unfit;
+use super::unfit::TakeoverError;
 use super::wal::Writer;
-use crate::store::stock::Facts;
+use crate::store::stock::EtcdMetadata;
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{Identity, SnapshotRecord};
@@ -44,9 +44,10 @@ fn files(script: &str) -> Vec<Vec<u8>> {
 }
 
 /// Describes the log that continues a database at an index and a term.
-fn align(files: Vec<Vec<u8>>, (index, term): (u64, u64)) -> Result<String, Unfit> {
+fn align(files: Vec<Vec<u8>>, (index, term): (u64, u64)) -> Result<String, TakeoverError> {
     let files = files.into_iter().map(|file| (String::new(), Cursor::new(file)));
-    let database = Facts { index: LogIndex(index), term: Term(term), ..Facts::default() };
+    let database =
+        EtcdMetadata { index: LogIndex(index), term: Term(term), ..EtcdMetadata::default() };
     let aligned = EtcdLog::read(files.collect())?.align(&database)?;
     let entries = aligned.entries.iter().map(|it| format!(" {}@{}", it.index, it.term));
     let ((index, applied), HardState { term, vote, commit }) =
@@ -108,7 +109,7 @@ fn a_torn_write_ends_only_the_last_file() {
     }
     let mut two = files("1@1 c1@1 2@1 | 3@1");
     two[0].truncate(before + 100);
-    assert!(matches!(align(two, (1, 1)), Err(Unfit::Damaged(_))));
+    assert!(matches!(align(two, (1, 1)), Err(TakeoverError::Damaged(_))));
 }
 
 #[test]
@@ -128,5 +129,5 @@ fn damage_before_a_synced_write_is_never_taken_for_a_torn_one() {
     }
     let mut three = files("1@1 | 2@1 | 3@1 c3@1");
     three.remove(1);
-    assert!(matches!(align(three, (3, 1)), Err(Unfit::Damaged(_))));
+    assert!(matches!(align(three, (3, 1)), Err(TakeoverError::Damaged(_))));
 }

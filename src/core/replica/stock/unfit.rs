@@ -1,13 +1,13 @@
-//! [`Unfit`]: the reason why the files of a stock member cannot be taken over.
+//! [`TakeoverError`]: the reason why the files of a stock member cannot be taken over.
 
 use std::io;
 
-use crate::store::stock::Unreadable;
+use crate::store::stock::UnreadableEtcdData;
 use kat_proto::ids::MemberId;
 
 /// The reason why the files of a stock member cannot be taken over.
 #[derive(Debug, thiserror::Error)]
-pub enum Unfit {
+pub enum TakeoverError {
     #[error("etcd's WAL is damaged: {0}")]
     Damaged(String),
     #[error("the member has v2 data, which kat does not serve")]
@@ -24,11 +24,11 @@ pub enum Unfit {
     Io(#[from] io::Error),
 }
 
-impl Unfit {
-    pub(super) fn of_entry(index: u64, why: Unreadable) -> Unfit {
+impl TakeoverError {
+    pub(super) fn of_entry(index: u64, why: UnreadableEtcdData) -> TakeoverError {
         match why {
-            Unreadable::V2Data => Unfit::V2Data,
-            Unreadable::Malformed(why) => Unfit::Entry(index, why),
+            UnreadableEtcdData::V2Data => TakeoverError::V2Data,
+            UnreadableEtcdData::Malformed(why) => TakeoverError::Entry(index, why),
         }
     }
 }
@@ -37,6 +37,6 @@ fn join(ids: &[MemberId]) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn damaged(why: impl std::fmt::Display) -> Unfit {
-    Unfit::Damaged(why.to_string())
+pub(super) fn damaged(why: impl std::fmt::Display) -> TakeoverError {
+    TakeoverError::Damaged(why.to_string())
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crc32c::crc32c_append;
 use prost::Message;
 
-use super::unfit::{Unfit, damaged};
+use super::unfit::{TakeoverError, damaged};
 use kat_proto::kat::etcd_log::Record;
 use kat_proto::kat::etcd_log::record::Kind;
 
@@ -35,7 +35,7 @@ const SEARCH_BYTES_MAX: u64 = 4 << 20;
 const SEARCH_FRAMES_MAX: usize = 4096;
 
 /// The size of the length field before each record, in bytes. Frames are aligned to this size.
-const HEAD_BYTES: usize = 8;
+const LENGTH_FIELD_BYTES: usize = 8;
 
 /// Reads the files of a WAL in order, and verifies their running checksum.
 #[derive(Default)]
@@ -59,8 +59,8 @@ impl Reader {
         &mut self,
         file: &mut (impl Read + Seek),
         is_last: bool,
-        mut visit: impl FnMut(u64, Record) -> Result<(), Unfit>,
-    ) -> Result<(), Unfit> {
+        mut visit: impl FnMut(u64, Record) -> Result<(), TakeoverError>,
+    ) -> Result<(), TakeoverError> {
         let size = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
         let (mut file, mut offset) = (BufReader::with_capacity(256 << 10, file), 0);
@@ -84,7 +84,7 @@ impl Reader {
 
     /// Reads the frame at `offset` in a file of `size` bytes. Returns it with its size in bytes.
     fn next(&mut self, file: &mut impl Read, offset: u64, size: u64) -> io::Result<(Frame, u64)> {
-        let Some(left) = (size - offset).checked_sub(HEAD_BYTES as u64) else {
+        let Some(left) = (size - offset).checked_sub(LENGTH_FIELD_BYTES as u64) else {
             return Ok((if offset == size { Frame::End } else { Frame::Torn }, 0));
         };
         let (length, padding) = read_head(file)?;
@@ -97,10 +97,10 @@ impl Reader {
         let bytes = read_body(file, length, padding)?;
         let frame = match Record::decode(bytes.clone()).ok().filter(|it| self.verify(it)) {
             Some(record) => Frame::Intact(record),
-            None if has_empty_sector(offset + HEAD_BYTES as u64, &bytes) => Frame::Torn,
+            None if has_empty_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => Frame::Torn,
             None => Frame::Corrupt,
         };
-        Ok((frame, HEAD_BYTES as u64 + length + padding))
+        Ok((frame, LENGTH_FIELD_BYTES as u64 + length + padding))
     }
 
     fn verify(&mut self, record: &Record) -> bool {
@@ -115,7 +115,7 @@ impl Reader {
 }
 
 /// Reads the record at an offset that [`Reader::read`] has verified.
-pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Record, Unfit> {
+pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Record, TakeoverError> {
     file.seek(SeekFrom::Start(offset))?;
     let (length, padding) = read_head(file)?;
     Record::decode(read_body(file, length.min(RECORD_BYTES_MAX), padding)?).map_err(damaged)
@@ -123,7 +123,7 @@ pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Reco
 
 /// Reads a frame's length field, and returns the bytes of the record and of its padding.
 fn read_head(file: &mut impl Read) -> io::Result<(u64, u64)> {
-    let mut head = [0; HEAD_BYTES];
+    let mut head = [0; LENGTH_FIELD_BYTES];
     file.read_exact(&mut head)?;
     let head = u64::from_le_bytes(head);
     // The highest bit says that there is padding; the low three bits of the top byte say how much.
@@ -153,16 +153,16 @@ fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<b
     let mut rest = Vec::new();
     file.take(SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
     let rest = Bytes::from(rest);
-    let (mut at, mut tried, mut checksum) = (HEAD_BYTES, 0, None);
+    let (mut at, mut tried, mut checksum) = (LENGTH_FIELD_BYTES, 0, None);
     let mut awaited = &[Kind::Entry, Kind::HardState][..];
     while at < rest.len() && tried < SEARCH_FRAMES_MAX {
         let Some((body, next)) = frame_at(&rest, at) else {
-            at += HEAD_BYTES;
+            at += LENGTH_FIELD_BYTES;
             continue;
         };
         tried += 1;
         let Ok(record) = Record::decode(body) else {
-            at += HEAD_BYTES;
+            at += LENGTH_FIELD_BYTES;
             continue;
         };
         if checksum.is_some_and(|sum| crc32c_append(sum, &record.data) == record.checksum()) {
@@ -180,9 +180,9 @@ fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<b
 /// If the bytes at `at` look like a frame, returns its record bytes and the offset after it.
 fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
     let (length, padding) = read_head(&mut bytes.get(at..)?).ok()?;
-    let begin = at + HEAD_BYTES;
+    let begin = at + LENGTH_FIELD_BYTES;
     let next = begin.checked_add(usize::try_from(length + padding).ok()?)?;
-    let is_frame = length > 0 && next <= bytes.len() && next % HEAD_BYTES == 0;
+    let is_frame = length > 0 && next <= bytes.len() && next % LENGTH_FIELD_BYTES == 0;
     is_frame.then(|| (bytes.slice(begin..next - usize::try_from(padding).unwrap_or(0)), next))
 }
 
@@ -216,7 +216,7 @@ impl Writer {
         let record = Record { kind: kind.into(), checksum: Some(self.checksum), data };
         let mut bytes = record.encode_to_vec();
         let length = bytes.len() as u64;
-        bytes.resize(bytes.len().next_multiple_of(HEAD_BYTES), 0);
+        bytes.resize(bytes.len().next_multiple_of(LENGTH_FIELD_BYTES), 0);
         let head = match bytes.len() as u64 - length {
             0 => length,
             padding => length | (0x80 | padding) << 56,

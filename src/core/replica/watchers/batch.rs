@@ -21,7 +21,7 @@ const REVISIONS_MAX: usize = 1000;
 /// clients refuse a message above 4 MiB, and a watcher may lag here where it would not in etcd.
 const ENCODED_BYTES_MAX: usize = (4 << 20) - FRAME_BYTES_MAX;
 /// The maximum memory of one batch, in bytes, while the shared budget has room.
-const BYTES_MAX: usize = 16 << 20;
+const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The size, in bytes, from which a response keeps its share of the budget until it is sent. A
 /// smaller response counts only towards its connection's unsent bytes.
 const LARGE_BYTES_MIN: usize = 512 << 10;
@@ -31,7 +31,7 @@ const BATCH_MEMORY_BYTES: usize = 32 << 20;
 const UNIT_BYTES: usize = 1024;
 
 /// The bytes of events that a stream may hold outside the shared budget, under a memory limit.
-const LIMITED_FREE_BYTES: usize = 16 << 10;
+const UNRESERVED_BYTES_MAX: usize = 16 << 10;
 
 /// The memory budget for watch events, which all streams share.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub(super) struct BatchMemory {
 
 impl Default for BatchMemory {
     fn default() -> BatchMemory {
-        let free_bytes = budget::limit().map_or(BYTES_MAX, |_| LIMITED_FREE_BYTES);
+        let free_bytes = budget::limit().map_or(BATCH_BYTES_MAX, |_| UNRESERVED_BYTES_MAX);
         BatchMemory::new(budget::scaled(BATCH_MEMORY_BYTES), free_bytes)
     }
 }
@@ -54,7 +54,7 @@ impl BatchMemory {
     }
 
     /// Returns the most bytes of events that one stream could hold now.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn available_bytes(&self) -> usize {
         (self.units.available_permits() * UNIT_BYTES).max(self.free_bytes)
     }
 }
@@ -66,11 +66,11 @@ pub(super) fn bytes_of(event: &Event) -> usize {
 
 /// A reservation in the shared memory budget for watch events, released when it is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Share(Option<OwnedSemaphorePermit>);
+pub(super) struct MemoryShare(Option<OwnedSemaphorePermit>);
 
-impl Share {
+impl MemoryShare {
     /// Adds the reservation of `other` to this share.
-    pub(super) fn merge(&mut self, other: Share) {
+    pub(super) fn merge(&mut self, other: MemoryShare) {
         match (&mut self.0, other.0) {
             (Some(mine), Some(other)) => mine.merge(other),
             (mine @ None, other) => *mine = other,
@@ -94,7 +94,7 @@ impl Share {
         let Ok(permit) = Arc::clone(&memory.units).try_acquire_many_owned(more) else {
             return false;
         };
-        self.merge(Share(Some(permit)));
+        self.merge(MemoryShare(Some(permit)));
         true
     }
 }
@@ -105,7 +105,7 @@ pub(super) struct Batch {
     /// The events. A revision is never split between batches.
     events: Vec<Event>,
     /// The share of the memory budget that covers the events.
-    pub(super) share: Share,
+    pub(super) share: MemoryShare,
     revisions: usize,
     bytes: usize,
     encoded_bytes: usize,
@@ -139,13 +139,13 @@ impl Batch {
 
     /// Whether another history slice may be added. If so, the batch's memory is now reserved.
     pub(super) fn may_grow(&mut self, memory: &BatchMemory) -> bool {
-        self.bytes < BYTES_MAX && self.share.grow_to(self.bytes, memory)
+        self.bytes < BATCH_BYTES_MAX && self.share.grow_to(self.bytes, memory)
     }
 
     /// Returns the events, and the share of the memory budget to hold until they are sent.
-    pub(super) fn end(self, memory: &BatchMemory) -> (Vec<Event>, Share) {
+    pub(super) fn end(self, memory: &BatchMemory) -> (Vec<Event>, MemoryShare) {
         let is_large = self.bytes >= LARGE_BYTES_MIN.min(memory.free_bytes);
-        (self.events, if is_large { self.share } else { Share::default() })
+        (self.events, if is_large { self.share } else { MemoryShare::default() })
     }
 }
 
@@ -174,12 +174,12 @@ mod tests {
     fn batches_share_the_room_and_never_wait() {
         let memory = BatchMemory::default();
         let (first, second) = (filled(&memory), filled(&memory));
-        assert_eq!(first.events.len(), BYTES_MAX / SLICE_BYTES);
-        assert_eq!(second.events.len(), BYTES_MAX / SLICE_BYTES);
+        assert_eq!(first.events.len(), BATCH_BYTES_MAX / SLICE_BYTES);
+        assert_eq!(second.events.len(), BATCH_BYTES_MAX / SLICE_BYTES);
         let third = filled(&memory);
         assert!((1..4).contains(&third.events.len()), "{}", third.events.len());
         drop(first);
-        assert_eq!(filled(&memory).events.len(), BYTES_MAX / SLICE_BYTES);
+        assert_eq!(filled(&memory).events.len(), BATCH_BYTES_MAX / SLICE_BYTES);
         drop((second, third));
         assert_eq!(memory.units.available_permits(), BATCH_MEMORY_BYTES / UNIT_BYTES);
         // Without memory, each slice is sent at once.

@@ -4,9 +4,9 @@ use prost::Message as _;
 
 use super::fragments;
 use super::mailbox::Note;
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingResponse;
 use super::published::event_bytes;
-use super::reading::{Reading, Slice};
+use super::reading::{HistoryRead, Slice};
 use super::stream::WatchStream;
 use super::watcher::{State, Watcher};
 use crate::store::{EventRows, Previous, Rejection};
@@ -29,7 +29,7 @@ impl WatchStream {
         let (mut own, mut common) = (0, 0);
         let events = changes.and_then(|changes| {
             let found = changes.within(&interest.range);
-            interest.told_of(found, note.revision, self.hub.reader(), |event, made| {
+            interest.response_events(found, note.revision, self.hub.reader(), |event, made| {
                 let fetched = made.prev_kv.as_ref().filter(|_| event.previous == Previous::Unknown);
                 own += size_of::<Event>() + fetched.map_or(0, KeyValue::encoded_len);
                 common += event_bytes(event);
@@ -62,7 +62,7 @@ impl WatchStream {
             return;
         }
         watcher.quiet = false;
-        self.hub.count_told(events.len());
+        self.hub.count_events_sent(events.len());
         let response = WatchResponse { events, ..watcher.response(revision) };
         match watcher.interest.fragment_bytes {
             Some(bytes) => {
@@ -80,14 +80,14 @@ impl WatchStream {
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         watcher.quiet = false;
         for (place, rows) in (1..).zip(fragments) {
-            self.hub.count_told(rows.events());
+            self.hub.count_events_sent(rows.events());
             let response =
                 WatchResponse { fragment: place < count, ..watcher.response(watcher.next) };
-            self.responses.push_back(Outgoing { response, rows: Some(rows) });
+            self.responses.push_back(OutgoingResponse { response, rows: Some(rows) });
         }
     }
 
-    pub(super) fn begin_reading(&self, watcher: &Watcher) -> Reading {
+    pub(super) fn begin_reading(&self, watcher: &Watcher) -> HistoryRead {
         let (readers, reader) = (self.hub.readers(), self.hub.reader());
         readers.begin(
             reader,
@@ -186,7 +186,7 @@ impl WatchStream {
         }
         watcher.state = State::Compacted;
         self.behind.remove(&number);
-        self.hub.count(0, 1);
+        self.hub.count_watchers(0, 1);
         let response = watcher.response(Revision(0));
         self.respond(WatchResponse { canceled: true, compact_revision: compacted.0, ..response });
     }

@@ -1,4 +1,4 @@
-//! [`Holder`]: the client that owns a watch stream, and the checks of its read permissions.
+//! [`WatchOwner`]: the client that owns a watch stream, and the checks of its read permissions.
 
 use bytes::Bytes;
 
@@ -9,14 +9,14 @@ use crate::store::{Caller, KeyRange, Reader, Rejection};
 /// - As in etcd, the expiry of its token does not end the stream. Only the user, its password and
 ///   its permissions count.
 #[derive(Clone, Debug, Default)]
-pub struct Holder {
+pub struct WatchOwner {
     /// The user, and the auth revision at which it was authenticated.
     pub caller: Caller,
     /// The hash of the user's password, if the client logged in with a password.
     pub password: Option<Bytes>,
 }
 
-impl Holder {
+impl WatchOwner {
     /// Whether permissions may have been reduced since the client was authenticated.
     pub(super) fn is_outdated(&self, reader: &Reader) -> bool {
         reader.is_auth_on()

@@ -10,10 +10,10 @@ use parking_lot::{Mutex, MutexGuard};
 use super::batch::BatchMemory;
 use super::index::{Index, Registration};
 use super::mailbox::{self, Mailbox};
-use super::published::Published;
+use super::published::PublishedRevision;
 use super::reading::Readers;
 use crate::budget;
-use crate::store::{Changes, KeyRange, Reader, Reduced};
+use crate::store::{Changes, KeyRange, Reader, ReducedAccess};
 use kat_proto::ids::Revision;
 
 /// The maximum bytes of recent changes in the ring buffer: half a second of the fastest writer.
@@ -21,9 +21,9 @@ use kat_proto::ids::Revision;
 const RING_BYTES_MAX: usize = 32 << 20;
 /// How many watchers are unregistered before the hub's lock is yielded to waiting threads, above
 /// all the applier.
-const LEAVING_MAX: usize = 32;
+const UNREGISTER_PER_LOCK_MAX: usize = 32;
 /// How many streams are visited before the hub's lock is released.
-const STREAMS_AT_ONCE: usize = 256;
+const STREAMS_PER_LOCK_MAX: usize = 256;
 
 /// The hub that passes changes from the applier to all watch streams, through one ring buffer.
 pub struct Watchers {
@@ -50,7 +50,7 @@ struct Inner {
 
 /// The revisions of the store and the hub when a watcher was registered.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry {
+pub(super) struct RegistrationRevisions {
     /// The last published revision. The watcher is notified of all later revisions.
     pub(super) published: Revision,
     /// The store's revision, which is at least `published`.
@@ -92,13 +92,13 @@ impl Watchers {
             if follows(&changes, before, revision) {
                 for changes in changes {
                     if changes.events.is_empty() {
-                        let keys = self.reader.eventless();
-                        inner.index.lose(changes.revision, keys.as_ref(), &mut woken);
+                        let keys = self.reader.dropped_events_range();
+                        inner.index.send_to_history(changes.revision, keys.as_ref(), &mut woken);
                     }
                     inner.post(changes, &mut woken);
                 }
             } else {
-                inner.index.lose(Revision(before + 1), None, &mut woken);
+                inner.index.send_to_history(Revision(before + 1), None, &mut woken);
             }
         }
         // A stream that sees this revision has all notes up to it in its mailbox.
@@ -134,13 +134,13 @@ impl Watchers {
     }
 
     /// Adds to the total number of events sent to watchers.
-    pub(super) fn count_told(&self, events: usize) {
+    pub(super) fn count_events_sent(&self, events: usize) {
         self.told.fetch_add(events as u64, Ordering::Relaxed);
     }
 
     /// Makes the affected streams check their clients' permissions again. The applier calls it
     /// before it publishes any later revision.
-    pub fn recheck(&self, reduced: &[Reduced]) {
+    pub fn recheck(&self, reduced: &[ReducedAccess]) {
         // Almost no entry reduces permissions, so usually no stream is visited.
         if reduced.is_empty() {
             return;
@@ -148,13 +148,14 @@ impl Watchers {
         self.each_stream(|mailbox| mailbox.recheck(reduced));
     }
 
-    /// Visits the mailboxes of all streams, and releases the lock after each `STREAMS_AT_ONCE`.
+    /// Visits the mailboxes of all streams, and releases the lock after each
+    /// `STREAMS_PER_LOCK_MAX`.
     fn each_stream(&self, mut visit: impl FnMut(&Mailbox)) {
         let mut next = Some(0);
         while let Some(from) = next {
             let inner = self.inner.lock();
             let mut last = None;
-            for (number, mailbox) in inner.streams.range(from..).take(STREAMS_AT_ONCE) {
+            for (number, mailbox) in inner.streams.range(from..).take(STREAMS_PER_LOCK_MAX) {
                 visit(mailbox);
                 last = Some(*number);
             }
@@ -201,17 +202,21 @@ impl Watchers {
     }
 
     /// Updates the number of live watchers: `born` were created, and `ended` have ended.
-    pub(super) fn count(&self, born: u64, ended: u64) {
+    pub(super) fn count_watchers(&self, born: u64, ended: u64) {
         self.alive.fetch_add(born, Ordering::Relaxed);
         self.alive.fetch_sub(ended, Ordering::Relaxed);
     }
 
     /// Registers a watcher, which is then notified of all revisions that are published later.
-    pub(super) fn register(&self, range: &KeyRange, registration: Registration) -> Entry {
+    pub(super) fn register(
+        &self,
+        range: &KeyRange,
+        registration: Registration,
+    ) -> RegistrationRevisions {
         let mut inner = self.inner.lock();
         inner.index.insert(range, registration);
         let published = Revision(self.published.load(Ordering::Relaxed));
-        Entry { published, current: Revision(self.reader.revision()) }
+        RegistrationRevisions { published, current: Revision(self.reader.revision()) }
     }
 
     /// Removes the watcher `number` from the index.
@@ -222,14 +227,14 @@ impl Watchers {
     }
 
     /// Registers the mailbox of a new stream, and returns the stream's number.
-    pub(super) fn begin(&self, mailbox: Arc<Mailbox>) -> u64 {
+    pub(super) fn add_stream(&self, mailbox: Arc<Mailbox>) -> u64 {
         let number = self.next_number();
         self.inner.lock().streams.insert(number, mailbox);
         number
     }
 
     /// Removes the mailbox of a stream. Its watchers may be unregistered later.
-    pub(super) fn end(&self, stream: u64) {
+    pub(super) fn remove_stream(&self, stream: u64) {
         self.inner.lock().streams.remove(&stream);
     }
 
@@ -239,7 +244,7 @@ impl Watchers {
         let mut rings = Vec::new();
         for (count, (range, number)) in (1..).zip(registered) {
             rings.extend(inner.unregister(range, number));
-            if count % LEAVING_MAX == 0 {
+            if count % UNREGISTER_PER_LOCK_MAX == 0 {
                 MutexGuard::bump(&mut inner);
             }
         }
@@ -249,7 +254,7 @@ impl Watchers {
 
     /// Makes the next published revision wake a stream. Returns false, and does nothing, if
     /// `revision` is already published.
-    pub(super) fn awaits(&self, revision: Revision, mailbox: &Arc<Mailbox>) -> bool {
+    pub(super) fn wake_at_next_revision(&self, revision: Revision, mailbox: &Arc<Mailbox>) -> bool {
         let mut inner = self.inner.lock();
         if self.published() >= revision {
             return false;
@@ -263,8 +268,8 @@ impl Watchers {
 
 impl Inner {
     fn post(&mut self, changes: Changes, woken: &mut Vec<Arc<Mailbox>>) {
-        let changes = Arc::new(Published::new(changes));
-        if self.index.post(&changes, mailbox::room(self.streams.len()), woken) {
+        let changes = Arc::new(PublishedRevision::new(changes));
+        if self.index.post(&changes, mailbox::notes_per_stream(self.streams.len()), woken) {
             self.ring.push(changes);
         }
     }
@@ -289,12 +294,12 @@ fn follows(changes: &[Changes], before: i64, revision: Revision) -> bool {
 /// A ring buffer of the newest changes that a watcher wanted.
 #[derive(Default)]
 struct Ring {
-    entries: VecDeque<Arc<Published>>,
+    entries: VecDeque<Arc<PublishedRevision>>,
     bytes: usize,
 }
 
 impl Ring {
-    fn push(&mut self, changes: Arc<Published>) {
+    fn push(&mut self, changes: Arc<PublishedRevision>) {
         self.bytes += changes.bytes;
         self.entries.push_back(changes);
         while self.bytes > budget::scaled(RING_BYTES_MAX) {

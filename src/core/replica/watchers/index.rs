@@ -12,7 +12,7 @@ use ahash::{AHashMap, RandomState};
 use bytes::Bytes;
 
 use super::mailbox::Mailbox;
-use super::published::Published;
+use super::published::PublishedRevision;
 use super::ranges::Ranges;
 use crate::store::KeyRange;
 use kat_proto::ids::Revision;
@@ -23,20 +23,20 @@ const KEY_MAPS: usize = 256;
 
 /// Which kinds of events a watcher wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Kinds {
+pub(super) struct EventKinds {
     /// Whether put events are included.
     pub(super) puts: bool,
     /// Whether delete events are included.
     pub(super) deletes: bool,
 }
 
-impl Kinds {
+impl EventKinds {
     /// Whether this set includes delete events (if `deleted`) or put events (if not).
     pub(super) fn holds(self, deleted: bool) -> bool {
         if deleted { self.deletes } else { self.puts }
     }
 
-    fn meets(self, other: Kinds) -> bool {
+    fn meets(self, other: EventKinds) -> bool {
         (self.puts && other.puts) || (self.deletes && other.deletes)
     }
 
@@ -55,7 +55,7 @@ pub(super) struct Registration {
     /// The watcher's unique number in the hub.
     pub(super) number: u64,
     /// The kinds of events that the watcher wants.
-    pub(super) wants: Kinds,
+    pub(super) wants: EventKinds,
     /// The mailbox of the watcher's stream.
     pub(super) mailbox: Arc<Mailbox>,
 }
@@ -84,7 +84,7 @@ impl Index {
         self.registered += 1;
         match range.single() {
             Some(key) => self.keys.map(key).entry(key.clone()).or_default().insert(registration),
-            None => self.ranges.at(range).insert(registration),
+            None => self.ranges.get_or_insert(range).insert(registration),
         }
     }
 
@@ -115,7 +115,7 @@ impl Index {
     /// such watcher. Adds the mailboxes of the streams that must be woken to `woken`.
     pub(super) fn post(
         &mut self,
-        changes: &Arc<Published>,
+        changes: &Arc<PublishedRevision>,
         room: usize,
         woken: &mut Vec<Arc<Mailbox>>,
     ) -> bool {
@@ -127,14 +127,14 @@ impl Index {
             if let Some(registrations) = self.keys.map(&event.kv.key).get_mut(&event.kv.key) {
                 post(registrations);
             }
-            self.ranges.around(&event.kv.key, &mut post);
+            self.ranges.visit_containing(&event.kv.key, &mut post);
         }
         wanted
     }
 
     /// Makes watchers read history from the revision `from`: those that watch any key in the
     /// inclusive span `keys`, or all watchers if it is `None`.
-    pub(super) fn lose(
+    pub(super) fn send_to_history(
         &self,
         from: Revision,
         keys: Option<&(Bytes, Bytes)>,
@@ -142,13 +142,13 @@ impl Index {
     ) {
         for (key, registrations) in self.keys.maps.iter().flatten() {
             if keys.is_none_or(|(first, last)| first <= key && key <= last) {
-                registrations.lose(from, woken);
+                registrations.send_to_history(from, woken);
             }
         }
         self.ranges.each(&mut |range, registrations| {
             let ends_after = |first| range.to.as_ref().is_none_or(|to| first < to);
             if keys.is_none_or(|(first, last)| range.from <= last && ends_after(first)) {
-                registrations.lose(from, woken);
+                registrations.send_to_history(from, woken);
             }
         });
     }
@@ -186,7 +186,7 @@ struct Registrations {
     first: Option<Registration>,
     others: BTreeMap<u64, Registration>,
     /// The last revision that was posted to these watchers, and the kinds of its events so far.
-    told: (Revision, Kinds),
+    told: (Revision, EventKinds),
 }
 
 impl Registrations {
@@ -217,12 +217,12 @@ impl Registrations {
     fn post(
         &mut self,
         deleted: bool,
-        changes: &Arc<Published>,
+        changes: &Arc<PublishedRevision>,
         room: usize,
         woken: &mut Vec<Arc<Mailbox>>,
     ) -> bool {
         if self.told.0 != changes.revision {
-            self.told = (changes.revision, Kinds::default());
+            self.told = (changes.revision, EventKinds::default());
         }
         let told = self.told.1;
         if told.holds(deleted) {
@@ -243,9 +243,9 @@ impl Registrations {
         wanted
     }
 
-    fn lose(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
+    fn send_to_history(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
         for registration in self.all() {
-            if registration.mailbox.lose(registration.number, from) {
+            if registration.mailbox.send_to_history(registration.number, from) {
                 woken.push(Arc::clone(&registration.mailbox));
             }
         }
@@ -263,16 +263,16 @@ mod tests {
     use crate::store::{Changes, Event, Previous};
     use kat_proto::mvccpb::KeyValue;
 
-    const BOTH: Kinds = Kinds { puts: true, deletes: true };
+    const BOTH: EventKinds = EventKinds { puts: true, deletes: true };
 
-    fn changes(revision: i64, events: &[(&[u8], bool)]) -> Arc<Published> {
+    fn changes(revision: i64, events: &[(&[u8], bool)]) -> Arc<PublishedRevision> {
         let event = |(key, deleted): &(&[u8], bool)| Event {
             deleted: *deleted,
             kv: KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() },
             previous: Previous::None,
         };
         let events = events.iter().map(event).collect();
-        Arc::new(Published::new(Changes { revision: Revision(revision), events }))
+        Arc::new(PublishedRevision::new(Changes { revision: Revision(revision), events }))
     }
 
     fn noted(mailbox: &Mailbox) -> Vec<u64> {
@@ -288,9 +288,9 @@ mod tests {
     #[test]
     fn a_revision_is_noted_once_for_each_watcher() {
         let (mut index, mailbox) = (Index::default(), Arc::<Mailbox>::default());
-        let puts = Kinds { puts: true, deletes: false };
-        let deletes = Kinds { puts: false, deletes: true };
-        for (number, wants) in [(1, BOTH), (2, puts), (3, deletes), (4, Kinds::default())] {
+        let puts = EventKinds { puts: true, deletes: false };
+        let deletes = EventKinds { puts: false, deletes: true };
+        for (number, wants) in [(1, BOTH), (2, puts), (3, deletes), (4, EventKinds::default())] {
             let registration = Registration { number, wants, mailbox: Arc::clone(&mailbox) };
             index.insert(&range(b"a", b"z"), registration);
         }

@@ -1,4 +1,4 @@
-//! [`Leaving`]: unregisters the watchers of a stream that has ended.
+//! [`EndedWatchers`]: unregisters the watchers of a stream that has ended.
 //!
 //! A client may leave 100,000 watchers behind when it disconnects. Removing and freeing them takes
 //! longer than a put, so it happens on a blocking thread, where it delays no other call.
@@ -12,23 +12,23 @@ use super::hub::Watchers;
 use super::watcher::{State, Watcher};
 
 /// The most watchers that are removed on the stream's own thread: a tenth of a millisecond of work.
-const AT_ONCE_MAX: usize = 256;
+const INLINE_UNREGISTER_MAX: usize = 256;
 
 /// The watchers of an ended stream. Dropping this value unregisters them from the hub.
-pub(super) struct Leaving {
+pub(super) struct EndedWatchers {
     hub: Arc<Watchers>,
     watchers: BTreeMap<u64, Box<Watcher>>,
 }
 
-impl Leaving {
+impl EndedWatchers {
     /// Takes ownership of all watchers of an ended stream.
-    pub(super) fn new(hub: Arc<Watchers>, watchers: BTreeMap<u64, Box<Watcher>>) -> Leaving {
-        Leaving { hub, watchers }
+    pub(super) fn new(hub: Arc<Watchers>, watchers: BTreeMap<u64, Box<Watcher>>) -> EndedWatchers {
+        EndedWatchers { hub, watchers }
     }
 
     /// Unregisters the watchers and drops `rest`: at once if few, or else on a blocking thread.
     pub(super) fn unregister(self, rest: impl Send + 'static) {
-        if self.watchers.len() > AT_ONCE_MAX
+        if self.watchers.len() > INLINE_UNREGISTER_MAX
             && let Ok(runtime) = Handle::try_current()
         {
             // A runtime that shuts down drops the task, which also unregisters the watchers.
@@ -37,12 +37,12 @@ impl Leaving {
     }
 }
 
-impl Drop for Leaving {
+impl Drop for EndedWatchers {
     fn drop(&mut self) {
         let registered = self.watchers.iter().filter(|(_, it)| it.state == State::Synced);
         self.hub
             .unregister_all(registered.map(|(number, watcher)| (&watcher.interest.range, *number)));
         let alive = self.watchers.values().filter(|watcher| watcher.state != State::Compacted);
-        self.hub.count(0, alive.count() as u64);
+        self.hub.count_watchers(0, alive.count() as u64);
     }
 }

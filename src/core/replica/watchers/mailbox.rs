@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::published::Published;
+use super::published::PublishedRevision;
 use crate::budget;
-use crate::store::Reduced;
+use crate::store::ReducedAccess;
 use kat_proto::ids::Revision;
 
 /// The maximum number of queued notes (192 KiB) at which a stream still accepts a revision. Beyond
@@ -21,11 +21,11 @@ const NOTES_MAX: usize = 8192;
 /// smaller limit.
 const ALL_NOTES_MAX: usize = 1 << 20;
 /// The capacity, in notes, that an emptied mailbox keeps. It is also a stream's minimum limit.
-const NOTES_KEPT: usize = 256;
+const NOTES_CAPACITY_MIN: usize = 256;
 
 /// Returns how many notes may wait in each mailbox when there are `streams` streams.
-pub(super) fn room(streams: usize) -> usize {
-    (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_KEPT, NOTES_MAX)
+pub(super) fn notes_per_stream(streams: usize) -> usize {
+    (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_CAPACITY_MIN, NOTES_MAX)
 }
 
 /// A notification to one watcher that a revision may have events for it.
@@ -37,7 +37,7 @@ pub(super) struct Note {
     pub(super) revision: Revision,
     /// The revision's changes, while the ring buffer holds them. If they are gone or were never
     /// set, the watcher must read history from this revision on.
-    pub(super) changes: Weak<Published>,
+    pub(super) changes: Weak<PublishedRevision>,
 }
 
 /// The queue of notes for one watch stream. The hub fills it, and the stream empties it.
@@ -68,11 +68,11 @@ struct Notes {
 impl Mailbox {
     /// Posts a note for the watcher `number`, or sends that watcher to history if `room` notes
     /// already wait. Returns whether the stream must be woken.
-    pub(super) fn post(&self, number: u64, changes: &Arc<Published>, room: usize) -> bool {
+    pub(super) fn post(&self, number: u64, changes: &Arc<PublishedRevision>, room: usize) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
         if notes.queue.len() >= room && notes.taken != revision {
-            return notes.lose(number, revision);
+            return notes.send_to_history(number, revision);
         }
         notes.taken = revision;
         if !notes.lost.is_empty() && notes.lost.contains(&number) {
@@ -83,13 +83,13 @@ impl Mailbox {
     }
 
     /// Makes a watcher read history from revision `from`. Returns whether to wake the stream.
-    pub(super) fn lose(&self, number: u64, from: Revision) -> bool {
-        self.notes.lock().lose(number, from)
+    pub(super) fn send_to_history(&self, number: u64, from: Revision) -> bool {
+        self.notes.lock().send_to_history(number, from)
     }
 
     /// Moves all notes into `queue`, which must be empty, by swapping the buffers.
     pub(super) fn empty_into(&self, queue: &mut VecDeque<Note>) {
-        queue.shrink_to(NOTES_KEPT);
+        queue.shrink_to(NOTES_CAPACITY_MIN);
         let mut notes = self.notes.lock();
         std::mem::swap(&mut notes.queue, queue);
         notes.lost.clear();
@@ -113,9 +113,9 @@ impl Mailbox {
     }
 
     /// Makes the stream check its client's permissions again, if `reduced` may concern its user.
-    pub(super) fn recheck(&self, reduced: &[Reduced]) {
-        let concerns = |reduced: &Reduced| match (reduced, self.user.get()) {
-            (Reduced::Of(name), Some(user)) => name == user,
+    pub(super) fn recheck(&self, reduced: &[ReducedAccess]) {
+        let concerns = |reduced: &ReducedAccess| match (reduced, self.user.get()) {
+            (ReducedAccess::Of(name), Some(user)) => name == user,
             _ => true,
         };
         if reduced.iter().any(concerns) {
@@ -142,7 +142,7 @@ impl Mailbox {
 }
 
 impl Notes {
-    fn lose(&mut self, number: u64, revision: Revision) -> bool {
+    fn send_to_history(&mut self, number: u64, revision: Revision) -> bool {
         if !self.lost.insert(number) {
             return false;
         }
@@ -156,9 +156,9 @@ mod tests {
     use super::*;
     use crate::store::Changes;
 
-    fn changes(revision: i64) -> Arc<Published> {
+    fn changes(revision: i64) -> Arc<PublishedRevision> {
         let (revision, events) = (Revision(revision), Vec::new());
-        Arc::new(Published::new(Changes { revision, events }))
+        Arc::new(PublishedRevision::new(Changes { revision, events }))
     }
 
     fn taken(mailbox: &Mailbox) -> Vec<(u64, i64, bool)> {
@@ -199,13 +199,16 @@ mod tests {
 
     #[test]
     fn many_streams_share_the_room() {
-        assert_eq!([0, 100, 2048, 100_000].map(room), [NOTES_MAX, NOTES_MAX, 512, NOTES_KEPT]);
+        assert_eq!(
+            [0, 100, 2048, 100_000].map(notes_per_stream),
+            [NOTES_MAX, NOTES_MAX, 512, NOTES_CAPACITY_MIN]
+        );
     }
 
     #[test]
     fn nothing_follows_a_lost_note() {
         let (mailbox, later) = (Mailbox::default(), changes(9));
-        assert!(mailbox.lose(1, Revision(5)));
+        assert!(mailbox.send_to_history(1, Revision(5)));
         assert!(!mailbox.post(1, &later, NOTES_MAX));
         assert!(!mailbox.post(2, &later, NOTES_MAX));
         assert_eq!(taken(&mailbox), [(1, 5, false), (2, 9, true)]);

@@ -47,7 +47,7 @@ mod stream;
 mod tests;
 mod watcher;
 
-pub use self::holder::Holder;
+pub use self::holder::WatchOwner;
 pub use self::hub::Watchers;
-pub use self::outgoing::Outgoing;
+pub use self::outgoing::OutgoingResponse;
 pub use self::stream::{WatchOptions, WatchStream};

@@ -1,4 +1,4 @@
-//! [`Outgoing`]: a response to a watcher, whose events may still be in the store.
+//! [`OutgoingResponse`]: a response to a watcher, whose events may still be in the store.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -7,14 +7,14 @@ use crate::store::{EventRows, Rejection};
 use kat_proto::etcdserverpb::WatchResponse;
 
 /// A watch response, whose events are either in memory or read from the store while it is sent.
-pub struct Outgoing {
+pub struct OutgoingResponse {
     /// The response message. It holds the events unless `rows` is set.
     pub response: WatchResponse,
     /// Events that are read from the store while they are sent, after the bytes of `response`.
     pub rows: Option<EventRows>,
 }
 
-impl Outgoing {
+impl OutgoingResponse {
     /// Returns the number of events in the response.
     pub fn events(&self) -> usize {
         self.rows.as_ref().map_or(self.response.events.len(), EventRows::events)
@@ -31,8 +31,8 @@ impl Outgoing {
     }
 }
 
-impl From<WatchResponse> for Outgoing {
-    fn from(response: WatchResponse) -> Outgoing {
-        Outgoing { response, rows: None }
+impl From<WatchResponse> for OutgoingResponse {
+    fn from(response: WatchResponse) -> OutgoingResponse {
+        OutgoingResponse { response, rows: None }
     }
 }

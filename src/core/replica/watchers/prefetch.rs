@@ -43,7 +43,9 @@ impl WatchStream {
                 && interest.prev_kv
                 && let Some(changes) = note.changes.upgrade()
             {
-                keys.extend(interest.lacking(changes.within(&interest.range)).take(ROWS_MAX));
+                keys.extend(
+                    interest.missing_prev_kvs(changes.within(&interest.range)).take(ROWS_MAX),
+                );
             }
             if NOTES_MAX <= keys.len() {
                 break;

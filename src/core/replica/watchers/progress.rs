@@ -1,5 +1,5 @@
-//! [`Progress`]: progress notifications, which give idle watchers a revision up to which they have
-//! all events.
+//! [`ProgressRequests`]: progress notifications, which give idle watchers a revision up to which
+//! they have all events.
 //!
 //! A request, from a client or from the timer, records the store's current revision. It is answered
 //! once all events up to that revision were delivered. So a progress notification never overtakes
@@ -16,7 +16,7 @@ use kat_proto::etcdserverpb::WatchResponse;
 use kat_proto::ids::Revision;
 
 /// The minimum interval between periodic progress notifications.
-const EVERY_MIN: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 type Watchers = BTreeMap<u64, Box<Watcher>>;
 
@@ -24,7 +24,7 @@ type Watchers = BTreeMap<u64, Box<Watcher>>;
 ///
 /// - The revisions that one stream reports as progress never decrease.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct ProgressRequests {
     requests: VecDeque<Request>,
     /// The highest revision that was reported as progress.
     told: Revision,
@@ -38,7 +38,7 @@ struct Request {
     whom: Option<u64>,
 }
 
-impl Progress {
+impl ProgressRequests {
     /// Queues a progress request at the revision `at`, for one watcher or the whole stream. As in
     /// etcd, the request is dropped if one of those watchers is not synced.
     pub(super) fn request(&mut self, at: Revision, whom: Option<u64>, watchers: &Watchers) {
@@ -96,7 +96,7 @@ impl Progress {
     pub(super) fn tick_every(&mut self, every: Duration) {
         self.ticker.get_or_insert_with(|| {
             let chance = u8::try_from(ahash::RandomState::new().hash_one(0) % 100).unwrap_or(0);
-            let period = every.mul_f64(1.0 + f64::from(chance) / 1000.0).max(EVERY_MIN);
+            let period = every.mul_f64(1.0 + f64::from(chance) / 1000.0).max(PROGRESS_INTERVAL_MIN);
             let mut ticker = tokio::time::interval(period);
             ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             // A tokio interval ticks at once, but the first notification must wait one period.

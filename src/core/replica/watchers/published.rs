@@ -1,4 +1,4 @@
-//! [`Published`]: the changes of one revision, in which watchers find their events by key.
+//! [`PublishedRevision`]: the changes of one revision, in which watchers find their events by key.
 //!
 //! One revision may delete 50,000 keys, each with a watcher of its own. If each watcher
 //! looked at all events, that would take minutes.
@@ -8,37 +8,37 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 
-use super::batch::{BatchMemory, Share};
+use super::batch::{BatchMemory, MemoryShare};
 use crate::store::{Changes, Event, KeyRange, Previous};
 
 /// The number of events up to which a revision is searched linearly, without sorting.
-const FEW: usize = 16;
+const LINEAR_SEARCH_EVENTS_MAX: usize = 16;
 
 /// The changes of one published revision, shared by its watchers and searchable by key.
 #[derive(Debug)]
-pub(super) struct Published {
+pub(super) struct PublishedRevision {
     changes: Changes,
     /// The estimated memory of the events, in bytes.
     pub(super) bytes: usize,
     /// The single memory reservation for the events, held while responses refer to their bytes.
-    share: Mutex<Weak<Share>>,
+    share: Mutex<Weak<MemoryShare>>,
     /// The positions of the events, sorted by key. The first search builds this index.
     by_key: OnceLock<Vec<usize>>,
 }
 
-impl Published {
+impl PublishedRevision {
     /// Wraps the changes of a revision, and estimates their memory.
-    pub(super) fn new(changes: Changes) -> Published {
+    pub(super) fn new(changes: Changes) -> PublishedRevision {
         let bytes = changes.events.iter().map(event_bytes).sum();
-        Published { changes, bytes, share: Mutex::default(), by_key: OnceLock::new() }
+        PublishedRevision { changes, bytes, share: Mutex::default(), by_key: OnceLock::new() }
     }
 
     /// Returns the memory reservation that all watchers of this revision share; `None` if the
     /// budget is used up.
-    pub(super) fn share(&self, memory: &BatchMemory) -> Option<Arc<Share>> {
+    pub(super) fn share(&self, memory: &BatchMemory) -> Option<Arc<MemoryShare>> {
         let mut known = self.share.lock();
         known.upgrade().or_else(|| {
-            let mut share = Share::default();
+            let mut share = MemoryShare::default();
             let share = share.covers(self.bytes, memory).then(|| Arc::new(share))?;
             *known = Arc::downgrade(&share);
             Some(share)
@@ -48,7 +48,7 @@ impl Published {
     /// Returns the events whose keys are in `range`, in their original order.
     pub(super) fn within(&self, range: &KeyRange) -> Vec<&Event> {
         let events = &self.changes.events;
-        if events.len() <= FEW {
+        if events.len() <= LINEAR_SEARCH_EVENTS_MAX {
             return events.iter().filter(|event| range.holds(&event.kv.key)).collect();
         }
         let key = |place: usize| &events[place].kv.key;
@@ -75,7 +75,7 @@ pub(super) fn event_bytes(event: &Event) -> usize {
     2 * size_of::<Event>() + event.kv.key.len() + event.kv.value.len() + previous
 }
 
-impl Deref for Published {
+impl Deref for PublishedRevision {
     type Target = Changes;
 
     fn deref(&self) -> &Changes {
@@ -102,9 +102,9 @@ mod tests {
             },
             previous: Previous::None,
         };
-        for events in [0, 1, FEW, FEW + 1, 100] {
+        for events in [0, 1, LINEAR_SEARCH_EVENTS_MAX, LINEAR_SEARCH_EVENTS_MAX + 1, 100] {
             let events = (0..).map(event).take(events).collect();
-            let published = Published::new(Changes { revision: Revision(2), events });
+            let published = PublishedRevision::new(Changes { revision: Revision(2), events });
             for (key, end) in [("07", ""), ("10", "20"), ("30", "\0"), ("", "\0"), ("5", "6")] {
                 let range = KeyRange::new(&key.into(), &end.into());
                 let all = published.events.iter();

@@ -44,7 +44,7 @@ impl<V> Default for Ranges<V> {
 
 impl<V: Default> Ranges<V> {
     /// Returns the value of a range, after inserting the default value if the range is new.
-    pub(super) fn at(&mut self, range: &KeyRange) -> &mut V {
+    pub(super) fn get_or_insert(&mut self, range: &KeyRange) -> &mut V {
         if find(&mut self.root, range).is_none() {
             self.inserted += 1;
             let node = Node {
@@ -73,8 +73,8 @@ impl<V> Ranges<V> {
     }
 
     /// Visits the values of the ranges that contain `key`.
-    pub(super) fn around(&mut self, key: &[u8], visit: &mut impl FnMut(&mut V)) {
-        around(&mut self.root, key, visit);
+    pub(super) fn visit_containing(&mut self, key: &[u8], visit: &mut impl FnMut(&mut V)) {
+        visit_containing(&mut self.root, key, visit);
     }
 
     /// Visits all ranges with their values, in order.
@@ -85,10 +85,10 @@ impl<V> Ranges<V> {
 
 impl<V> Node<V> {
     /// Recomputes the greatest range end of this subtree after a change to its children.
-    fn measure(&mut self) {
+    fn update_furthest(&mut self) {
         let mut furthest = &self.range.to;
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if ends_behind(&child.furthest, furthest) {
+            if ends_later(&child.furthest, furthest) {
                 furthest = &child.furthest;
             }
         }
@@ -96,7 +96,7 @@ impl<V> Node<V> {
     }
 }
 
-fn ends_behind(end: &Option<Bytes>, other: &Option<Bytes>) -> bool {
+fn ends_later(end: &Option<Bytes>, other: &Option<Bytes>) -> bool {
     match (end, other) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -121,11 +121,11 @@ fn insert<V>(tree: &mut Tree<V>, mut new: Box<Node<V>>) {
         Some(node) if new.rank <= node.rank => {
             let side = if new.range < node.range { &mut node.left } else { &mut node.right };
             insert(side, new);
-            node.measure();
+            node.update_furthest();
         }
         _ => {
             (new.left, new.right) = split(tree.take(), &new.range);
-            new.measure();
+            new.update_furthest();
             *tree = Some(new);
         }
     }
@@ -137,12 +137,12 @@ fn split<V>(tree: Tree<V>, at: &KeyRange) -> (Tree<V>, Tree<V>) {
     if node.range < *at {
         let (left, right) = split(node.right.take(), at);
         node.right = left;
-        node.measure();
+        node.update_furthest();
         (Some(node), right)
     } else {
         let (left, right) = split(node.left.take(), at);
         node.left = right;
-        node.measure();
+        node.update_furthest();
         (left, Some(node))
     }
 }
@@ -158,7 +158,7 @@ fn remove<V>(tree: &mut Tree<V>, range: &KeyRange) -> Option<V> {
             return Some(node.value);
         }
     };
-    node.measure();
+    node.update_furthest();
     removed
 }
 
@@ -167,31 +167,31 @@ fn join<V>(left: Tree<V>, right: Tree<V>) -> Tree<V> {
     match (left, right) {
         (Some(mut left), Some(right)) if left.rank >= right.rank => {
             left.right = join(left.right.take(), Some(right));
-            left.measure();
+            left.update_furthest();
             Some(left)
         }
         (Some(left), Some(mut right)) => {
             right.left = join(Some(left), right.left.take());
-            right.measure();
+            right.update_furthest();
             Some(right)
         }
         (left, right) => left.or(right),
     }
 }
 
-fn around<V>(tree: &mut Tree<V>, key: &[u8], visit: &mut impl FnMut(&mut V)) {
+fn visit_containing<V>(tree: &mut Tree<V>, key: &[u8], visit: &mut impl FnMut(&mut V)) {
     let Some(node) = tree else { return };
     if node.furthest.as_ref().is_some_and(|end| **end <= *key) {
         return;
     }
-    around(&mut node.left, key, visit);
+    visit_containing(&mut node.left, key, visit);
     if *node.range.from > *key {
         return;
     }
     if node.range.holds(key) {
         visit(&mut node.value);
     }
-    around(&mut node.right, key, visit);
+    visit_containing(&mut node.right, key, visit);
 }
 
 fn each<V>(tree: &Tree<V>, visit: &mut impl FnMut(&KeyRange, &V)) {
@@ -216,9 +216,9 @@ mod tests {
         let Some(node) = tree else { return };
         for child in [&node.left, &node.right].into_iter().flatten() {
             assert!(child.rank <= node.rank);
-            assert!(!ends_behind(&child.furthest, &node.furthest));
+            assert!(!ends_later(&child.furthest, &node.furthest));
         }
-        assert!(!ends_behind(&node.range.to, &node.furthest));
+        assert!(!ends_later(&node.range.to, &node.furthest));
         check_order(&node.left);
         check_order(&node.right);
     }
@@ -238,7 +238,7 @@ mod tests {
         let nested: Make = |number| range(number, 2 * RANGES - number);
         for make in [side_by_side, downwards, nested] {
             let mut ranges = Ranges::<()>::default();
-            (0..RANGES).for_each(|number| *ranges.at(&make(number)) = ());
+            (0..RANGES).for_each(|number| *ranges.get_or_insert(&make(number)) = ());
             // A search that is not balanced would be as deep as there are ranges.
             assert!(depth(&ranges.root) < 100, "{}", depth(&ranges.root));
             check_order(&ranges.root);

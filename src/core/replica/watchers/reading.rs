@@ -1,4 +1,4 @@
-//! [`Reading`]: a slice of history that is read for a stream on another thread.
+//! [`HistoryRead`]: a slice of history that is read for a stream on another thread.
 //!
 //! Reading a slice takes milliseconds, or longer from a slow disk, and the thread of the stream's
 //! connection has other calls to serve. When many clients reconnect at once, all their watchers
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 
-use super::batch::{BatchMemory, Share, bytes_of};
+use super::batch::{BatchMemory, MemoryShare, bytes_of};
 use super::fragments::FRAME_BYTES_MAX;
 use super::mailbox::Mailbox;
 use super::watcher::Interest;
@@ -27,18 +27,18 @@ use kat_proto::mvccpb::Event;
 /// The target size of one slice of history, in bytes.
 const SLICE_BYTES: usize = 512 << 10;
 /// How many history slices are read concurrently. Further streams wait.
-const READERS: u32 = 2;
+const CONCURRENT_READS_MAX: u32 = 2;
 /// How many times the reading task yields before it drops a slice that its stream has not taken. A
 /// stream that is being polled takes it at the first yield, unless the thread has hundreds of
 /// tasks.
-const ROUNDS: usize = 8;
+const YIELDS_BEFORE_DROP: usize = 8;
 
 /// The events for one watcher in a run of consecutive revisions, read from the store's history.
 pub(super) struct Slice {
     /// The events of each revision that changed the watched range; empty if all were filtered out.
     pub(super) revisions: Vec<Vec<Event>>,
     /// The share of the memory budget that covers `revisions`.
-    pub(super) share: Share,
+    pub(super) share: MemoryShare,
     /// The fragments of a single revision that does not fit into memory, instead of `revisions`.
     pub(super) long: Vec<EventRows>,
     /// The first revision after this slice.
@@ -58,12 +58,12 @@ impl Slice {
         from: Revision,
         memory: &BatchMemory,
     ) -> Result<Slice, Rejection> {
-        let (current, room) = (Revision(reader.revision()), memory.room());
+        let (current, room) = (Revision(reader.revision()), memory.available_bytes());
         let bytes_max = (SLICE_BYTES.min(room / 2).max(1), room);
         let history = reader.history_within(&interest.range, from, bytes_max)?;
         if reader.is_cold() {
             let events = history.changes.iter().flat_map(|changes| &changes.events);
-            reader.prefetch_before(interest.lacking(events));
+            reader.prefetch_before(interest.missing_prev_kvs(events));
         }
         let (revisions, share, long) = Default::default();
         let mut slice = Slice { revisions, share, long, next: history.next, current };
@@ -73,7 +73,8 @@ impl Slice {
                 bytes += bytes_of(event);
                 slice.share.covers(bytes, memory)
             };
-            let Some(events) = interest.told_of(&changes.events, changes.revision, reader, fits)
+            let Some(events) =
+                interest.response_events(&changes.events, changes.revision, reader, fits)
             else {
                 slice.next = changes.revision;
                 break;
@@ -86,7 +87,7 @@ impl Slice {
             }
         }
         if slice.revisions.is_empty() {
-            slice.share = Share::default();
+            slice.share = MemoryShare::default();
         }
         if slice.next == from && from <= current {
             let bytes =
@@ -106,13 +107,13 @@ pub(super) struct Readers {
 
 impl Default for Readers {
     fn default() -> Readers {
-        let lane = || Arc::new(Lane::new(READERS, 0));
+        let lane = || Arc::new(Lane::new(CONCURRENT_READS_MAX, 0));
         Readers { history: lane(), prefetches: lane() }
     }
 }
 
 /// A stream's handle to a history read that runs on another thread.
-pub(super) struct Reading {
+pub(super) struct HistoryRead {
     state: Arc<Mutex<State>>,
     meter: Meter,
 }
@@ -134,9 +135,9 @@ impl Readers {
         from: Revision,
         memory: &BatchMemory,
         mailbox: &Arc<Mailbox>,
-    ) -> Reading {
+    ) -> HistoryRead {
         let state = Arc::<Mutex<State>>::default();
-        let reading = Reading { state: Arc::clone(&state), meter: Meter::of_call() };
+        let reading = HistoryRead { state: Arc::clone(&state), meter: Meter::of_call() };
         let (lane, mailbox) = (Arc::clone(&self.history), Arc::clone(mailbox));
         let (reader, interest, memory) = (reader.clone(), interest.clone(), memory.clone());
         let read = move || Slice::read(&reader, &interest, from, &memory);
@@ -157,7 +158,7 @@ impl Readers {
             let read = spawn_blocking(read).await;
             *state.lock() = read.map_or(State::Dropped, State::Read);
             mailbox.wake();
-            for _ in 0..ROUNDS {
+            for _ in 0..YIELDS_BEFORE_DROP {
                 yield_now().await;
                 if !is_awaited() {
                     return;
@@ -169,7 +170,7 @@ impl Readers {
     }
 }
 
-impl Reading {
+impl HistoryRead {
     /// Whether the read has finished.
     pub(super) fn is_over(&self) -> bool {
         !matches!(*self.state.lock(), State::Waiting)

@@ -12,16 +12,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::coop::consume_budget;
 
-use super::batch::Share;
-use super::holder::{Holder, may_watch};
+use super::batch::MemoryShare;
+use super::holder::{WatchOwner, may_watch};
 use super::hub::Watchers;
 use super::index::Registration;
-use super::leaving::Leaving;
+use super::leaving::EndedWatchers;
 use super::mailbox::{Mailbox, Note};
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingResponse;
 use super::prefetch::Prefetch;
-use super::progress::Progress;
-use super::reading::Reading;
+use super::progress::ProgressRequests;
+use super::reading::HistoryRead;
 use super::watcher::{NO_ID, State, Watcher, response};
 use crate::store::{Caller, KeyRange, Rejection};
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
@@ -29,7 +29,7 @@ use kat_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kat_proto::ids::Revision;
 
 /// How many watchers have their permissions checked before the stream yields to other tasks.
-const CHECKED_MAX: usize = 512;
+const CHECKS_PER_STEP_MAX: usize = 512;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -63,11 +63,11 @@ pub struct WatchStream {
     next_id: i64,
     watcher_bytes: usize,
     /// The responses to send next.
-    pub(super) responses: VecDeque<Outgoing>,
+    pub(super) responses: VecDeque<OutgoingResponse>,
     /// The memory reservation for the queued responses and the one that is being sent.
-    pub(super) share: Share,
+    pub(super) share: MemoryShare,
     /// The memory reservation for events that the responses share with other streams.
-    pub(super) common: Option<Arc<Share>>,
+    pub(super) common: Option<Arc<MemoryShare>>,
     /// Notes that were taken from the mailbox.
     pub(super) notes: VecDeque<Note>,
     pub(super) prefetch: Prefetch,
@@ -76,9 +76,9 @@ pub struct WatchStream {
     /// The round-robin position in `behind`: the first watcher from this number on reads next.
     pub(super) turn: u64,
     /// The history read in progress, with the number of its watcher.
-    reading: Option<(u64, Reading)>,
-    progress: Progress,
-    holder: Holder,
+    reading: Option<(u64, HistoryRead)>,
+    progress: ProgressRequests,
+    holder: WatchOwner,
     /// While a permission check is in progress, the watcher number at which it continues.
     check_from: Option<u64>,
     is_logged_out: bool,
@@ -102,7 +102,7 @@ impl Watchers {
 impl WatchStream {
     fn new(hub: Arc<Watchers>, options: WatchOptions) -> WatchStream {
         let mailbox = Arc::<Mailbox>::default();
-        let number = hub.begin(Arc::clone(&mailbox));
+        let number = hub.add_stream(Arc::clone(&mailbox));
         WatchStream {
             hub,
             number,
@@ -113,22 +113,22 @@ impl WatchStream {
             next_id: 0,
             watcher_bytes: 0,
             responses: VecDeque::new(),
-            share: Share::default(),
+            share: MemoryShare::default(),
             common: None,
             notes: VecDeque::new(),
             prefetch: Prefetch::default(),
             behind: BTreeSet::new(),
             turn: 0,
             reading: None,
-            progress: Progress::default(),
-            holder: Holder::default(),
+            progress: ProgressRequests::default(),
+            holder: WatchOwner::default(),
             check_from: None,
             is_logged_out: false,
         }
     }
 
     /// Sets the credentials for the next requests. They must always belong to the same client.
-    pub fn belongs_to(&mut self, holder: Holder) {
+    pub fn belongs_to(&mut self, holder: WatchOwner) {
         self.mailbox.set_user(&holder.caller.user);
         self.holder = holder;
     }
@@ -141,7 +141,7 @@ impl WatchStream {
                 self.cancel(request.watch_id, String::new());
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.progress.request(self.current(), None, &self.watchers);
+                self.progress.request(self.store_revision(), None, &self.watchers);
             }
             None => {}
         }
@@ -150,7 +150,7 @@ impl WatchStream {
     /// Refuses a create request, for example for missing permissions. Queues a response with
     /// `created`, `canceled` and `reason`, after the earlier responses.
     pub fn refuse(&mut self, reason: String) {
-        let answer = response(NO_ID, self.current());
+        let answer = response(NO_ID, self.store_revision());
         self.respond(WatchResponse {
             created: true,
             canceled: true,
@@ -185,7 +185,7 @@ impl WatchStream {
     /// Waits for the next response like `next`, but leaves the events of a large revision in the
     /// store, to be read while they are sent.
     #[doc(hidden)]
-    pub async fn next_outgoing(&mut self) -> Option<Outgoing> {
+    pub async fn next_outgoing(&mut self) -> Option<OutgoingResponse> {
         loop {
             if self.mailbox.take_recheck() {
                 self.recheck();
@@ -197,17 +197,17 @@ impl WatchStream {
                 return Some(response);
             }
             // The caller has sent the last response when it asks for the next.
-            (self.share, self.common) = (Share::default(), None);
+            (self.share, self.common) = (MemoryShare::default(), None);
             // Thousands of responses may be ready, and other tasks need the thread.
             consume_budget().await;
             if let Some(from) = self.check_from {
-                self.check_rights(from);
+                self.check_permissions(from);
                 tokio::task::yield_now().await;
                 continue;
             }
             match self.step() {
                 Step::Done => {}
-                Step::Idle => self.rest().await,
+                Step::Idle => self.await_work().await,
             }
         }
     }
@@ -216,7 +216,7 @@ impl WatchStream {
         self.responses.push_back(response.into());
     }
 
-    pub(super) fn current(&self) -> Revision {
+    pub(super) fn store_revision(&self) -> Revision {
         Revision(self.hub.reader().revision())
     }
 }
@@ -254,7 +254,7 @@ impl WatchStream {
         self.ids.insert(id, number);
         self.watcher_bytes += watcher.bytes();
         self.watchers.insert(number, Box::new(watcher));
-        self.hub.count(1, 0);
+        self.hub.count_watchers(1, 0);
         // A permission check since the client was authenticated may have missed this watcher.
         if self.holder.is_outdated(self.hub.reader()) {
             self.check_from = Some(0);
@@ -276,7 +276,7 @@ impl WatchStream {
     fn register(&self, number: u64, watcher: &mut Watcher) -> Revision {
         let from_now = watcher.start == Revision(0);
         if !from_now && watcher.start <= self.hub.published() {
-            return self.current();
+            return self.store_revision();
         }
         let entry = self.hub.register(&watcher.interest.range, self.registration(number, watcher));
         if from_now {
@@ -303,8 +303,8 @@ impl WatchStream {
             State::Behind => drop(self.behind.remove(&number)),
             State::Compacted => {}
         }
-        self.hub.count(0, u64::from(watcher.state != State::Compacted));
-        let answer = watcher.response(self.current());
+        self.hub.count_watchers(0, u64::from(watcher.state != State::Compacted));
+        let answer = watcher.response(self.store_revision());
         self.respond(WatchResponse { canceled: true, cancel_reason, ..answer });
     }
 }
@@ -343,7 +343,7 @@ impl WatchStream {
     /// Takes the notes from the mailbox. If there are none, answers progress requests.
     fn fetch(&mut self) -> Step {
         if self.progress.is_due() {
-            self.progress.on_tick(self.current(), &mut self.watchers);
+            self.progress.on_tick(self.store_revision(), &mut self.watchers);
         }
         // Read the published revision first: all notes up to it are then in the mailbox.
         let published = self.hub.published();
@@ -353,7 +353,7 @@ impl WatchStream {
         }
         // The next publication may be what a progress request waits for.
         let waits = self.progress.waits_for();
-        match waits.is_some_and(|at| !self.hub.awaits(at, &self.mailbox)) {
+        match waits.is_some_and(|at| !self.hub.wake_at_next_revision(at, &self.mailbox)) {
             true => Step::Done,
             false => Step::Idle,
         }
@@ -363,17 +363,17 @@ impl WatchStream {
     /// whether it did.
     fn answer_progress(&mut self, delivered: Revision) -> bool {
         let answered = self.progress.answer(delivered, &self.watchers);
-        self.responses.extend(answered.iter().flatten().cloned().map(Outgoing::from));
+        self.responses.extend(answered.iter().flatten().cloned().map(OutgoingResponse::from));
         answered.is_some()
     }
 
-    async fn rest(&mut self) {
+    async fn await_work(&mut self) {
         let is_due = tokio::select! {
             () = self.mailbox.woken() => false,
             () = self.progress.due() => true,
         };
         if is_due {
-            self.progress.on_tick(self.current(), &mut self.watchers);
+            self.progress.on_tick(self.store_revision(), &mut self.watchers);
         }
     }
 }
@@ -385,9 +385,10 @@ impl WatchStream {
     /// Starts a permission check of all watchers. Those with queued events are checked first, and
     /// canceled if their events must be dropped, so that no watcher continues after a gap.
     fn recheck(&mut self) {
-        let Some(caller) = self.renewed() else { return };
+        let Some(caller) = self.current_caller() else { return };
         let mut refused = BTreeMap::new();
-        for Outgoing { response, .. } in self.responses.iter().filter(|it| it.events() > 0) {
+        for OutgoingResponse { response, .. } in self.responses.iter().filter(|it| it.events() > 0)
+        {
             let Some(number) = self.ids.get(&response.watch_id) else { continue };
             let range = &self.watchers[number].interest.range;
             if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
@@ -402,26 +403,31 @@ impl WatchStream {
         self.check_from = Some(0);
     }
 
-    /// Checks the permissions of up to `CHECKED_MAX` watchers, starting at the number `from`.
-    fn check_rights(&mut self, from: u64) {
+    /// Checks the permissions of up to `CHECKS_PER_STEP_MAX` watchers, starting at the number
+    /// `from`.
+    fn check_permissions(&mut self, from: u64) {
         self.check_from = None;
-        let Some(caller) = self.renewed() else { return };
-        let watchers: Vec<(u64, i64)> =
-            self.watchers.range(from..).take(CHECKED_MAX).map(|(n, it)| (*n, it.id)).collect();
+        let Some(caller) = self.current_caller() else { return };
+        let watchers: Vec<(u64, i64)> = self
+            .watchers
+            .range(from..)
+            .take(CHECKS_PER_STEP_MAX)
+            .map(|(n, it)| (*n, it.id))
+            .collect();
         for (number, id) in &watchers {
             let range = &self.watchers[number].interest.range;
             if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
                 self.cancel(*id, (self.options.reason)(rejection));
             }
         }
-        if watchers.len() == CHECKED_MAX {
+        if watchers.len() == CHECKS_PER_STEP_MAX {
             self.check_from = watchers.last().map(|(last, _)| last + 1);
         }
     }
 
     /// Returns the client at the current auth revision; `None` if there is nothing to check,
     /// because authentication is off, there is no watcher, or the client must log in again.
-    fn renewed(&mut self) -> Option<Caller> {
+    fn current_caller(&mut self) -> Option<Caller> {
         if !self.hub.reader().is_auth_on() || self.watchers.is_empty() {
             return None;
         }
@@ -441,9 +447,9 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.hub.end(self.number);
+        self.hub.remove_stream(self.number);
         let watchers = std::mem::take(&mut self.watchers);
-        let leaving = Leaving::new(Arc::clone(&self.hub), watchers);
+        let leaving = EndedWatchers::new(Arc::clone(&self.hub), watchers);
         leaving.unregister((std::mem::take(&mut self.ids), std::mem::take(&mut self.notes)));
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::batch::Batch;
-use super::index::Kinds;
+use super::index::EventKinds;
 use crate::store::{Event, EventFilter, KeyRange, Previous, Reader};
 use kat_proto::etcdserverpb::watch_create_request::FilterType;
 use kat_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
@@ -32,7 +32,7 @@ pub(super) struct Interest {
     /// The watched key or range.
     pub(super) range: KeyRange,
     /// The kinds of events that pass the watcher's filters.
-    pub(super) wants: Kinds,
+    pub(super) wants: EventKinds,
     /// Whether each event includes the key's previous value.
     pub(super) prev_kv: bool,
     /// The size in bytes from which responses are split; `None` if the watcher allows no fragments.
@@ -108,7 +108,7 @@ impl Watcher {
 impl Interest {
     /// Filters the `events` of one revision, and converts them for a response. Returns `None` as
     /// soon as `fits` reports that an event does not fit into memory.
-    pub(super) fn told_of<'a>(
+    pub(super) fn response_events<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
         revision: Revision,
@@ -121,7 +121,7 @@ impl Interest {
     }
 
     /// Returns the key and the revision of each event whose previous value has to be read.
-    pub(super) fn lacking<'a>(
+    pub(super) fn missing_prev_kvs<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
     ) -> impl Iterator<Item = (Bytes, Revision)> {
@@ -132,7 +132,7 @@ impl Interest {
 
     /// Returns the watcher's filter for events that are read from the store while they are sent.
     pub(super) fn filter(&self) -> EventFilter {
-        let Kinds { puts, deletes } = self.wants;
+        let EventKinds { puts, deletes } = self.wants;
         EventFilter { range: self.range.clone(), puts, deletes, prev_kv: self.prev_kv }
     }
 
@@ -164,7 +164,7 @@ fn previous(event: &Event, revision: Revision, reader: &Reader) -> Option<mvccpb
 }
 
 /// Returns the kinds of events that pass etcd's watch filters. Unknown filters are ignored.
-fn kinds(filters: &[i32]) -> Kinds {
+fn kinds(filters: &[i32]) -> EventKinds {
     let has = |filter: FilterType| filters.contains(&(filter as i32));
-    Kinds { puts: !has(FilterType::Noput), deletes: !has(FilterType::Nodelete) }
+    EventKinds { puts: !has(FilterType::Noput), deletes: !has(FilterType::Nodelete) }
 }

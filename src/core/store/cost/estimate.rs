@@ -9,13 +9,13 @@ use std::collections::BinaryHeap;
 
 use bytes::Bytes;
 
-use super::prices::{COMMAND, Cost, DELETED_KEY_BYTES, WRITTEN_COPIES};
+use super::prices::{COMMAND_PRICE, Cost, DELETED_KEY_BYTES, WRITTEN_COPIES};
 use crate::store::command::{Request, read_entry};
-use crate::store::index::keyspace::Wants;
+use crate::store::index::keyspace::ScanFields;
 use crate::store::key_range::KeyRange;
 use crate::store::read::range::{Plan, keys_looked_at};
 use crate::store::reader::Reader;
-use crate::store::schema::{ROW_BYTES, signed};
+use crate::store::schema::{ROW_OVERHEAD_BYTES, signed};
 use crate::store::stock::is_etcd_entry;
 use kat_proto::etcdserverpb::compare::CompareTarget;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -23,7 +23,7 @@ use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequ
 use kat_proto::ids::LeaseId;
 
 /// The most index keys that an estimate visits on the thread of a connection.
-const QUICK_STEPS: usize = 128;
+const QUICK_ESTIMATE_STEPS: usize = 128;
 /// The cap on a command's estimated work. Costlier commands are applied one at a time anyway.
 const EFFORT_MAX: usize = 64 << 20;
 
@@ -54,7 +54,7 @@ pub struct Estimate {
 
 /// The costliest part of a branch of a txn, its compares included.
 #[derive(Clone, Copy, Debug)]
-pub struct Heaviest<'a> {
+pub struct CostliestOp<'a> {
     /// `put` or `delete` for a write, and otherwise `txn`.
     pub op: &'static str,
     /// The operation's key, or the first key of its range.
@@ -68,21 +68,24 @@ impl Reader {
     /// Estimates a request in a few microseconds for each operation.
     #[doc(hidden)]
     pub fn estimate(&self, operation: Operation<'_>) -> Estimate {
-        self.estimate_within(operation, QUICK_STEPS)
+        self.estimate_within(operation, QUICK_ESTIMATE_STEPS)
     }
 
     /// Estimates a request's cost, visiting at most about `steps` keys of the index.
     #[doc(hidden)]
     pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
-        let mut walk = Walk::new(self, steps);
+        let mut walk = Estimator::new(self, steps);
         let cost = walk.operation(operation);
         walk.finish(cost)
     }
 
     /// Estimates a txn's cost. Also returns the costliest part of its success and failure branches.
     #[doc(hidden)]
-    pub fn estimate_txn<'a>(&self, txn: &'a TxnRequest) -> (Estimate, [Option<Heaviest<'a>>; 2]) {
-        let mut walk = Walk::new(self, QUICK_STEPS);
+    pub fn estimate_txn<'a>(
+        &self,
+        txn: &'a TxnRequest,
+    ) -> (Estimate, [Option<CostliestOp<'a>>; 2]) {
+        let mut walk = Estimator::new(self, QUICK_ESTIMATE_STEPS);
         let (cost, heaviest) = walk.txn(txn);
         (walk.finish(cost), heaviest)
     }
@@ -102,7 +105,7 @@ impl Reader {
             (_, Some(operation)) => self.estimate(operation).cost,
             (Request::LeaseGrant(_), _) => Cost { writes: 1, ..Cost::default() },
             (Request::LeaseRevoke(revoke), _) => self.estimate_revocation(LeaseId(revoke.id)),
-            _ => (bytes > COMMAND).then(Cost::default)?,
+            _ => (bytes > COMMAND_PRICE).then(Cost::default)?,
         };
         // All bytes of the request are in the log, whichever branch runs.
         let written_bytes = cost.written_bytes.max(bytes);
@@ -114,7 +117,7 @@ impl Reader {
     pub(crate) fn key_and_user(&self, entry: &Bytes, place: usize) -> Option<(Bytes, String)> {
         let commands = (!is_etcd_entry(entry)).then(|| read_entry(entry))?;
         let (caller, request) = commands.into_iter().nth(place)?.1?;
-        let mut walk = Walk::new(self, QUICK_STEPS);
+        let mut walk = Estimator::new(self, QUICK_ESTIMATE_STEPS);
         walk.operation(Operation::of(&request)?);
         Some((walk.heaviest?.key.clone(), caller.user))
     }
@@ -160,12 +163,12 @@ impl<'a> From<&'a Op> for Operation<'a> {
     }
 }
 
-struct Walk<'r, 'a> {
+struct Estimator<'r, 'a> {
     reader: &'r Reader,
     steps: usize,
     estimate: Estimate,
     has_range: bool,
-    heaviest: Option<Heaviest<'a>>,
+    heaviest: Option<CostliestOp<'a>>,
     /// The txn's earlier puts, which its later ranges may return. `put_bytes` is their total size.
     puts: Vec<&'a PutRequest>,
     put_bytes: usize,
@@ -173,10 +176,10 @@ struct Walk<'r, 'a> {
     deleted: i64,
 }
 
-impl<'r, 'a> Walk<'r, 'a> {
-    fn new(reader: &'r Reader, steps: usize) -> Walk<'r, 'a> {
+impl<'r, 'a> Estimator<'r, 'a> {
+    fn new(reader: &'r Reader, steps: usize) -> Estimator<'r, 'a> {
         let (estimate, heaviest, puts, put_bytes, deleted) = Default::default();
-        Walk { reader, steps, estimate, has_range: false, heaviest, puts, put_bytes, deleted }
+        Estimator { reader, steps, estimate, has_range: false, heaviest, puts, put_bytes, deleted }
     }
 
     fn finish(&self, cost: Cost) -> Estimate {
@@ -201,20 +204,20 @@ impl<'r, 'a> Walk<'r, 'a> {
             // The decoder bounds the nesting.
             Operation::Txn(txn) => return self.txn(txn).0,
         };
-        self.note(Heaviest { op, key, end, price: cost.price() });
+        self.note(CostliestOp { op, key, end, price: cost.price() });
         cost
     }
 
-    fn note(&mut self, part: Heaviest<'a>) {
+    fn note(&mut self, part: CostliestOp<'a>) {
         // A read of one key never hides a write: Kubernetes compares or gets the key that it
         // writes.
-        let rank = |it: &Heaviest<'_>| (it.op != "txn" || !it.end.is_empty(), it.price);
+        let rank = |it: &CostliestOp<'_>| (it.op != "txn" || !it.end.is_empty(), it.price);
         if self.heaviest.is_none_or(|known| rank(&known) < rank(&part)) {
             self.heaviest = Some(part);
         }
     }
 
-    fn txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<Heaviest<'a>>; 2]) {
+    fn txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<CostliestOp<'a>>; 2]) {
         let compares = txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.compare(it));
         let (before, known) = (self.heaviest, self.puts.len());
         let [failure, success] = [&txn.failure, &txn.success].map(|ops| {
@@ -232,7 +235,7 @@ impl<'r, 'a> Walk<'r, 'a> {
         self.puts.extend(success.2.into_iter().chain(failure.2));
         let heaviest = [success.1, failure.1];
         heaviest.into_iter().flatten().for_each(|part| self.note(part));
-        (compares + success.0.or(failure.0), heaviest)
+        (compares + success.0.max_each(failure.0), heaviest)
     }
 
     fn compare(&mut self, compare: &'a Compare) -> Cost {
@@ -242,7 +245,7 @@ impl<'r, 'a> Walk<'r, 'a> {
             true => Cost { looks: 1, ..Cost::default() },
             false => Cost { held: 0, held_bytes: 0, ..self.keys(key, end, keys_only) },
         };
-        self.note(Heaviest { op: "txn", key, end, price: cost.price() });
+        self.note(CostliestOp { op: "txn", key, end, price: cost.price() });
         cost
     }
 
@@ -308,13 +311,13 @@ impl<'r, 'a> Walk<'r, 'a> {
         let at = state.published.resolve(request.revision.min(newest));
         let (Ok(plan), Ok(at)) = (Plan::new(request), at) else { return one };
         let holding = |looks, held, held_bytes| {
-            let reads_rows = plan.shows_values() || at < newest;
+            let reads_rows = plan.needs_rows() || at < newest;
             let (reads, read_bytes) = if reads_rows { (held, held_bytes) } else { (0, 0) };
             Cost { looks, reads, read_bytes, held, held_bytes, ..Cost::default() }
         };
         if request.range_end.is_empty() {
             let pick = keyspace.pick(&request.key, at).filter(|_| !request.count_only);
-            let key_bytes = (!plan.shows_values()).then_some(request.key.len());
+            let key_bytes = (!plan.needs_rows()).then_some(request.key.len());
             return pick.map_or(one, |pick| holding(1, 1, key_bytes.unwrap_or(pick.row_len())));
         }
         if request.count_only && request.revision <= 0 {
@@ -325,7 +328,8 @@ impl<'r, 'a> Walk<'r, 'a> {
         let [live_bytes, old_bytes] =
             [sums.live, sums.history].map(|it| it.try_into().unwrap_or(0));
         // Deleted keys stay in the index until a compaction, and a walk has to pass them.
-        let dead = usize::min(old_bytes / ROW_BYTES, keyspace.tree().len() - keyspace.len());
+        let dead =
+            usize::min(old_bytes / ROW_OVERHEAD_BYTES, keyspace.tree().len() - keyspace.len());
         drop(state);
         let (keys, bytes) = if at < newest { (live + dead, old_bytes) } else { (live, 0) };
         let wanted = keys.min(keys_looked_at(request));
@@ -334,14 +338,14 @@ impl<'r, 'a> Walk<'r, 'a> {
         if request.count_only || range.is_empty() {
             return counted;
         }
-        let bound = holding(wanted + dead, wanted, bytes + live_bytes - live * ROW_BYTES);
+        let bound = holding(wanted + dead, wanted, bytes + live_bytes - live * ROW_OVERHEAD_BYTES);
         if at == newest && dead == 0 && plan.holds_all_rows() {
-            return bound.or(counted);
+            return bound.max_each(counted);
         }
         let may_walk = wanted <= self.steps;
         let walked = Cost::uncounted(|| may_walk.then(|| self.walk(&plan, request, range, at))?);
         self.estimate.is_loose |= walked.is_none();
-        walked.unwrap_or(bound).or(counted)
+        walked.unwrap_or(bound).max_each(counted)
     }
 
     /// Estimates a range by walking the index; `None` if the steps run out. With a limit, the
@@ -355,12 +359,12 @@ impl<'r, 'a> Walk<'r, 'a> {
     ) -> Option<Cost> {
         let (mut cost, mut longest) = (Cost::default(), BinaryHeap::new());
         let (mut next, mut left) = (Some(from), keys_looked_at(request));
-        let wants = Wants { keys: !plan.shows_values(), bodies: false };
+        let wants = ScanFields { keys: !plan.needs_rows(), bodies: false };
         while let Some(from) = next.filter(|_| left > 0) {
             if self.steps == 0 || !self.reader.pace()() {
                 return None;
             }
-            let (before, shared) = (Cost::done(), self.reader.shared());
+            let (before, shared) = (Cost::thread_total(), self.reader.shared());
             let within = (&*from, to.as_deref());
             let picks;
             (picks, next) =
@@ -387,6 +391,6 @@ impl<'r, 'a> Walk<'r, 'a> {
             }
         }
         let (reads, read_bytes) = if wants.keys { (0, 0) } else { (cost.held, cost.held_bytes) };
-        Some(cost.or(Cost { reads, read_bytes, ..cost }))
+        Some(cost.max_each(Cost { reads, read_bytes, ..cost }))
     }
 }

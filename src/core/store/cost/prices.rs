@@ -5,14 +5,14 @@ use std::ops::Add;
 
 // Prices of work. The unit is the work of writing one byte: a few nanoseconds.
 /// The fixed price of a call and its command.
-pub(super) const COMMAND: usize = 2 << 10;
+pub(super) const COMMAND_PRICE: usize = 2 << 10;
 /// The price of putting or deleting one key.
-const WRITE: usize = 512;
+const KEY_WRITE_PRICE: usize = 512;
 /// The price of visiting one key in the index.
-const LOOK: usize = 16;
-/// The price of reading one row. Every `READ_BYTES` bytes of the row cost one more unit.
-const READ: usize = 256;
-const READ_BYTES: usize = 4;
+const KEY_VISIT_PRICE: usize = 16;
+/// The price of reading one row. Every `READ_BYTES_PER_UNIT` bytes of the row cost one more unit.
+const ROW_READ_PRICE: usize = 256;
+const READ_BYTES_PER_UNIT: usize = 4;
 
 // Memory until an entry is applied, in bytes.
 /// The memory for one deleted key, in bytes: its event, and its row in the batch and the memtable.
@@ -49,8 +49,10 @@ thread_local! {
 impl Cost {
     /// Returns a command's total work as one number, in units of writing one byte.
     pub(crate) fn price(self) -> usize {
-        let reading = LOOK * self.looks + READ * self.reads + self.read_bytes / READ_BYTES;
-        COMMAND + reading + WRITE * self.writes + self.written_bytes
+        let reading = KEY_VISIT_PRICE * self.looks
+            + ROW_READ_PRICE * self.reads
+            + self.read_bytes / READ_BYTES_PER_UNIT;
+        COMMAND_PRICE + reading + KEY_WRITE_PRICE * self.writes + self.written_bytes
     }
 
     /// Returns the number of keys visited or written.
@@ -59,13 +61,14 @@ impl Cost {
     }
 
     /// Returns all work that this thread has done.
-    pub(crate) fn done() -> Cost {
+    pub(crate) fn thread_total() -> Cost {
         DONE.with_borrow(|done| *done)
     }
 
-    /// Returns the work that this thread has done since an earlier result of [`Cost::done`].
+    /// Returns the work that this thread has done since an earlier result of
+    /// [`Cost::thread_total`].
     pub(crate) fn done_since(before: Cost) -> Cost {
-        Cost::done().zip(before, usize::saturating_sub)
+        Cost::thread_total().zip(before, usize::saturating_sub)
     }
 
     /// Adds to this thread's work counters.
@@ -76,13 +79,13 @@ impl Cost {
     /// Runs `work` without counting it. For a preparatory pass, whose keys the real work counts
     /// later.
     pub(in crate::store) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
-        let (before, result) = (Cost::done(), work());
+        let (before, result) = (Cost::thread_total(), work());
         DONE.set(before);
         result
     }
 
     /// Returns the field-wise maximum of two costs, for two branches of which only one runs.
-    pub(super) fn or(self, other: Cost) -> Cost {
+    pub(super) fn max_each(self, other: Cost) -> Cost {
         self.zip(other, usize::max)
     }
 

@@ -3,12 +3,12 @@
 use super::estimate::Operation;
 use super::prices::Cost;
 use crate::store::reader::Reader;
-use crate::store::schema::{ROW_BYTES, Version};
+use crate::store::schema::{ROW_OVERHEAD_BYTES, Version};
 use kat_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
 use kat_proto::ids::LeaseId;
 
 /// The extra index memory of a key that has a lease or older versions, without those versions.
-const RARE_BYTES: usize = 32;
+const KEY_EXTRAS_BYTES: usize = 32;
 /// The most old versions counted for a sampled key, so that one long history cannot distort a
 /// sample.
 const SAMPLED_VERSIONS_MAX: usize = 64;
@@ -72,11 +72,11 @@ impl Reader {
         let (keyspace, tree) = (&state.keyspace, state.keyspace.tree());
         let sampled = tree.memory(|key| match key.old_versions().min(SAMPLED_VERSIONS_MAX) {
             0 if key.lease() == 0 => 0,
-            versions => RARE_BYTES + versions * size_of::<Version>(),
+            versions => KEY_EXTRAS_BYTES + versions * size_of::<Version>(),
         });
         // Each revision since the compaction has left a version, also where the sample missed it.
         let revisions = usize::try_from(keyspace.revision - state.published.compacted.max(0));
-        let versions = revisions.unwrap_or(0).min(keyspace.bytes() / ROW_BYTES);
+        let versions = revisions.unwrap_or(0).min(keyspace.bytes() / ROW_OVERHEAD_BYTES);
         let least =
             tree.memory(|_| 0) + versions.saturating_sub(keyspace.len()) * size_of::<Version>();
         (sampled.max(least) + state.leases.memory()) as u64

@@ -7,7 +7,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::{
-    BRANCH_MAX, Branch, Key, LEAF_MAX, Leaf, Node, SortedKeys, Stamped, Tree, common_length,
+    BRANCH_CHILDREN_MAX, Branch, Key, LEAF_ENTRIES_MAX, Leaf, Node, SortedKeys, Tree, TreeValue,
+    common_length,
 };
 
 /// A sorted run of entries, packed into non-empty leaves.
@@ -36,11 +37,11 @@ impl<V> Default for Builder<V> {
 impl<V> Builder<V> {
     /// Adds an entry. Its key must be greater than all earlier keys.
     pub(in crate::store::index) fn push(&mut self, key: &[u8], value: V, marked: bool) {
-        if self.values.len() == LEAF_MAX {
+        if self.values.len() == LEAF_ENTRIES_MAX {
             self.end_leaf();
         }
         if self.values.is_empty() {
-            self.values.reserve_exact(LEAF_MAX);
+            self.values.reserve_exact(LEAF_ENTRIES_MAX);
         }
         self.bounds.push((self.bytes.len(), self.bytes.len() + key.len()));
         self.bytes.extend_from_slice(key);
@@ -86,17 +87,17 @@ impl<V> Builder<V> {
 }
 
 /// A cursor over one input run of a merge. It frees each leaf that it has passed.
-struct Source<V> {
+struct MergeInput<V> {
     leaves: std::vec::IntoIter<Leaf<V>>,
     keys: SortedKeys,
     values: std::vec::IntoIter<V>,
     marks: u64,
 }
 
-impl<V> Source<V> {
+impl<V> MergeInput<V> {
     fn new(run: Run<V>) -> Self {
         let (keys, values) = (SortedKeys::default(), Vec::new().into_iter());
-        Source { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
+        MergeInput { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
     }
 
     /// Copies the next key into `key`. Returns false at the end of the run.
@@ -116,7 +117,7 @@ impl<V> Source<V> {
         is_below.then(|| self.leaves.next())?
     }
 
-    /// Takes the value and the mark of the next entry, which [`Source::peek`] has seen.
+    /// Takes the value and the mark of the next entry, which [`MergeInput::peek`] has seen.
     fn take(&mut self) -> (V, bool) {
         if self.values.len() == 0 {
             let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
@@ -128,7 +129,7 @@ impl<V> Source<V> {
     }
 }
 
-impl<V: Stamped> Run<V> {
+impl<V: TreeValue> Run<V> {
     pub(in crate::store::index) fn len(&self) -> usize {
         self.len
     }
@@ -141,7 +142,7 @@ impl<V: Stamped> Run<V> {
     ) -> Run<V> {
         let ends: Vec<_> = runs.iter().flat_map(Run::ends).collect();
         let prefix = ends.iter().map(|key| common_length(key, &ends[0])).min().unwrap_or(0);
-        let mut sources: Vec<_> = runs.into_iter().map(Source::new).collect();
+        let mut sources: Vec<_> = runs.into_iter().map(MergeInput::new).collect();
         let mut waiting = BinaryHeap::new();
         for (number, source) in sources.iter().enumerate() {
             let mut key = Vec::new();
@@ -209,7 +210,7 @@ impl<V: Stamped> Run<V> {
         let between = self.leaves.windows(2).map(|pair| pair[0].separator(&pair[1]));
         let separators: Vec<_> = [Vec::new()].into_iter().chain(between).collect();
         let nodes = separators.into_iter().zip(self.leaves.into_iter().map(Node::Leaf));
-        Tree { root: above(nodes.collect()), len: self.len }
+        Tree { root: build_branches(nodes.collect()), len: self.len }
     }
 }
 
@@ -222,9 +223,9 @@ fn head(suffix: &[u8]) -> u128 {
 
 /// Builds the branches above sorted nodes, each given with the separator before it, and returns the
 /// root. Each level has as few branches as possible, evenly filled.
-fn above<V: Stamped>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
+fn build_branches<V: TreeValue>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
     while nodes.len() > 1 {
-        let (len, branches) = (nodes.len(), nodes.len().div_ceil(BRANCH_MAX));
+        let (len, branches) = (nodes.len(), nodes.len().div_ceil(BRANCH_CHILDREN_MAX));
         let mut below = nodes.into_iter();
         let branch = |number| {
             let share = len * (number + 1) / branches - len * number / branches;

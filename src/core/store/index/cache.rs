@@ -1,7 +1,7 @@
 //! [`Cache`]: the rows that were last written or fetched, in a ring.
 //!
-//! The index entry of a key holds the [`Ticket`] of its row. Evicting a row only removes it from
-//! the front of the ring, without a search in the index; its ticket then finds nothing.
+//! The index entry of a key holds the [`CacheSlotId`] of its row. Evicting a row only removes it
+//! from the front of the ring, without a search in the index; its ticket then finds nothing.
 
 use std::collections::VecDeque;
 
@@ -14,14 +14,14 @@ const SLOT_BYTES: usize = size_of::<Slot>();
 
 /// The base number of slots that one insertion may evict, kept small because the applier holds a
 /// lock meanwhile. It exceeds the one slot added, so the cache gradually shrinks to a lower limit.
-const EVICTIONS: usize = 4;
+const EVICTIONS_PER_PUT: usize = 4;
 /// An insertion may evict one more slot per this many bytes of its row, so that long rows find room
 /// among short ones.
 const EVICTION_BYTES: usize = 32;
 
 /// The number of a cache slot. Numbers repeat after 2³² rows, so a slot also records its version.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Ticket(u32);
+pub(crate) struct CacheSlotId(u32);
 
 /// A FIFO cache of recent rows. It may exceed the limit passed to `put` for a while, but never
 /// exceeds `bytes_max` by more than an eighth.
@@ -43,30 +43,30 @@ impl Cache {
         Cache { slots: VecDeque::new(), first: 0, bytes: 0, bytes_max }
     }
 
-    fn position(&self, ticket: Ticket, version: Version) -> Option<usize> {
+    fn position(&self, ticket: CacheSlotId, version: Version) -> Option<usize> {
         let at = ticket.0.wrapping_sub(self.first) as usize;
         self.slots.get(at).is_some_and(|slot| slot.version == version).then_some(at)
     }
 
     /// Returns the row of a version, if it is still cached.
-    pub(super) fn get(&self, ticket: Ticket, version: Version) -> Option<&Bytes> {
+    pub(super) fn get(&self, ticket: CacheSlotId, version: Version) -> Option<&Bytes> {
         self.slots[self.position(ticket, version)?].row.as_ref()
     }
 
     /// Removes and returns the row of a version, if it is still cached.
-    pub(super) fn take(&mut self, ticket: Ticket, version: Version) -> Option<Bytes> {
+    pub(super) fn take(&mut self, ticket: CacheSlotId, version: Version) -> Option<Bytes> {
         let at = self.position(ticket, version)?;
         self.slots[at].row.take().inspect(|row| self.bytes -= row.len())
     }
 
     /// Evicts a few rows while the cache exceeds `limit` bytes, and adds `row` if there is room.
     /// Returns the ticket with which to look the row up.
-    pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> Ticket {
+    pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> CacheSlotId {
         let bytes = SLOT_BYTES + row.len();
         if bytes > self.bytes_max {
-            return Ticket::default();
+            return CacheSlotId::default();
         }
-        for _ in 0..EVICTIONS + row.len() / EVICTION_BYTES {
+        for _ in 0..EVICTIONS_PER_PUT + row.len() / EVICTION_BYTES {
             if self.bytes + bytes <= limit {
                 break;
             }
@@ -76,11 +76,11 @@ impl Cache {
         }
         let at = u32::try_from(self.slots.len());
         match at.ok().filter(|_| self.bytes + bytes <= self.bytes_max + self.bytes_max / 8) {
-            None => Ticket::default(),
+            None => CacheSlotId::default(),
             Some(at) => {
                 self.slots.push_back(Slot { version, row: Some(row.clone()) });
                 self.bytes += bytes;
-                Ticket(self.first.wrapping_add(at))
+                CacheSlotId(self.first.wrapping_add(at))
             }
         }
     }
@@ -133,7 +133,7 @@ mod tests {
         while cache.bytes > MIB / 100 {
             let before = cache.slots.len();
             cache.put(version(0), &"short".into(), MIB / 100);
-            assert!((1..EVICTIONS).contains(&(before - cache.slots.len())));
+            assert!((1..EVICTIONS_PER_PUT).contains(&(before - cache.slots.len())));
         }
     }
 

@@ -1,11 +1,11 @@
 //! [`Chunk`]: collects rows in the order of their revisions, and sorts them by key.
 
 use super::key::KeyIndex;
-use super::keyspace::{Head, row_len};
+use super::keyspace::{KeyMetadata, row_len};
 use super::sorted_keys::common_length;
 use super::tree::{Builder, Run};
-use crate::store::body::Body;
-use crate::store::rows::stored::Stored;
+use crate::store::body::KeyValueRef;
+use crate::store::rows::stored::StoredRow;
 use crate::store::schema::Version;
 
 /// The total length of keys at which a chunk is full, in bytes.
@@ -26,12 +26,12 @@ pub(super) struct Chunk {
 /// The fields of a row that the index needs, and the position of its key in the chunk's buffer.
 struct Row {
     version: Version,
-    head: Head,
+    head: KeyMetadata,
     key: std::ops::Range<usize>,
 }
 
 /// The index entries of one chunk of rows, sorted by key.
-pub(super) struct Sorted {
+pub(super) struct SortedChunk {
     /// The revision of the first row.
     pub(super) first: i64,
     pub(super) run: Run<KeyIndex>,
@@ -46,16 +46,20 @@ impl Chunk {
         self.rows.len() >= rows_max || self.keys.len() >= KEY_BYTES_MAX
     }
 
-    pub(super) fn push(&mut self, version: Version, row: &Stored<'_>) {
-        let Body { key, create_revision, version: count, lease, .. } = row.body;
-        let head =
-            Head { create_revision, version: count, lease, row_len: row_len(row.whole_len()) };
+    pub(super) fn push(&mut self, version: Version, row: &StoredRow<'_>) {
+        let KeyValueRef { key, create_revision, version: count, lease, .. } = row.body;
+        let head = KeyMetadata {
+            create_revision,
+            version: count,
+            lease,
+            row_len: row_len(row.whole_len()),
+        };
         self.rows.push(Row { version, head, key: self.keys.len()..self.keys.len() + key.len() });
         self.keys.extend_from_slice(key);
     }
 
     /// Returns the index of all rows, and empties the chunk.
-    pub(super) fn take(&mut self) -> Option<Sorted> {
+    pub(super) fn take(&mut self) -> Option<SortedChunk> {
         let first = self.rows.first()?.version.main;
         self.sort();
         let mut builder = Builder::<KeyIndex>::default();
@@ -63,11 +67,11 @@ impl Chunk {
             let (key, is_alive) = (&self.keys[row.key.clone()], !row.version.deleted);
             if let Some(index) = builder.last_of(key) {
                 index.push(row.version);
-                index.fill(row.head);
+                index.set_metadata(row.head);
                 builder.mark_last(is_alive);
             } else {
                 let mut index = KeyIndex::new(row.version);
-                index.fill(row.head);
+                index.set_metadata(row.head);
                 builder.push(key, index, is_alive);
             }
         }
@@ -75,7 +79,7 @@ impl Chunk {
         let entry_bytes = size_of::<KeyIndex>() + self.keys.len() / self.rows.len();
         let repeats = self.rows.drain(..).filter(|row| row.head.version != 1).count();
         self.keys.clear();
-        Some(Sorted { first, repeats: repeats.min(run.len()), entry_bytes, run })
+        Some(SortedChunk { first, repeats: repeats.min(run.len()), entry_bytes, run })
     }
 
     /// Orders the rows by key, and then by revision. It compares numbers, not keys: rows that tie

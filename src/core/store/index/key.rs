@@ -4,9 +4,9 @@
 //! version: a put writes it, a read at the newest revision needs no other, and most keys have no
 //! other.
 
-use super::cache::Ticket;
-use super::tree::{Held, Stamped};
-use crate::store::schema::{ROW_BYTES, Version};
+use super::cache::CacheSlotId;
+use super::tree::{QuotaBytes, TreeValue};
+use crate::store::schema::{ROW_OVERHEAD_BYTES, Version};
 
 /// The index entry of a key: the revisions of its versions, and the metadata of the newest version.
 ///
@@ -22,13 +22,13 @@ pub(crate) struct KeyIndex {
     /// The bytes of the older versions, or `u32::MAX` if they have to be added up.
     older_bytes: u32,
     /// The cache slot of the newest version's row, valid until the row is evicted.
-    pub(crate) ticket: Ticket,
-    rare: Option<Box<Rare>>,
+    pub(crate) ticket: CacheSlotId,
+    rare: Option<Box<KeyExtras>>,
 }
 
 /// The fields that most keys do not need: a lease, and older versions.
 #[derive(Debug, Default)]
-struct Rare {
+struct KeyExtras {
     lease: i64,
     older: Vec<Row>,
 }
@@ -57,7 +57,7 @@ impl Row {
 
     /// Returns the bytes that the row counts against the quota.
     fn bytes(self) -> i64 {
-        ROW_BYTES as i64 + i64::from(self.bits & !DELETED)
+        ROW_OVERHEAD_BYTES as i64 + i64::from(self.bits & !DELETED)
     }
 }
 
@@ -71,7 +71,7 @@ fn saturated(bytes: i64) -> u32 {
 
 /// What a purge does with a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum PurgeDecision {
     /// The row stays, because reads at the compact revision need it.
     Survives,
     /// The row stays only for unfinished range responses at older revisions, or for watchers that
@@ -82,25 +82,25 @@ pub(crate) enum Fate {
 }
 
 /// The result of removing a key's compacted versions from its index entry.
-pub(crate) enum Trimmed {
+pub(crate) enum TrimOutcome {
     /// Some versions stay. The field is the number of bytes freed.
     Kept(i64),
     /// No version is needed any more. The entry is unchanged, and the caller must remove it.
     Gone,
 }
 
-impl Stamped for KeyIndex {
+impl TreeValue for KeyIndex {
     fn stamp(&self) -> i64 {
         self.newest.main
     }
 
-    fn held(&self) -> Held {
+    fn held(&self) -> QuotaBytes {
         let older = match self.older_bytes {
             u32::MAX => bytes_of(self.older()),
             known => i64::from(known),
         };
         let live = self.live_bytes();
-        Held { live, history: older + self.newest.bytes() - live }
+        QuotaBytes { live, history: older + self.newest.bytes() - live }
     }
 }
 
@@ -112,7 +112,7 @@ impl KeyIndex {
             create_revision: 0,
             version: 0,
             older_bytes: 0,
-            ticket: Ticket::default(),
+            ticket: CacheSlotId::default(),
             rare: None,
         }
     }
@@ -157,7 +157,7 @@ impl KeyIndex {
     pub(crate) fn set_lease(&mut self, lease: i64) {
         if lease != self.lease() {
             self.rare.get_or_insert_default().lease = lease;
-            self.tidy();
+            self.free_empty_extras();
         }
     }
 
@@ -203,7 +203,7 @@ impl KeyIndex {
     }
 
     /// Frees the boxed fields if the key has neither a lease nor older versions.
-    fn tidy(&mut self) {
+    fn free_empty_extras(&mut self) {
         if self.rare.as_ref().is_some_and(|rare| rare.lease == 0 && rare.older.is_empty()) {
             self.rare = None;
         }
@@ -265,7 +265,7 @@ impl KeyIndex {
 
     /// Removes the compacted versions, except those that reads at the revisions `listed` still
     /// need.
-    pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> Trimmed {
+    pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> TrimOutcome {
         let (survivor, several);
         let mut retained = if listed.is_empty() {
             survivor = self.survivor(compacted);
@@ -275,9 +275,9 @@ impl KeyIndex {
             several.as_slice()
         };
         if self.newest.main <= compacted && retained.split_off_last().is_none() {
-            return Trimmed::Gone;
+            return TrimOutcome::Gone;
         }
-        let Some(rare) = &mut self.rare else { return Trimmed::Kept(0) };
+        let Some(rare) = &mut self.rare else { return TrimOutcome::Kept(0) };
         let (older, mut freed) = (&mut rare.older, 0);
         let below = retained.partition_point(|version| version.main < compacted);
         // A purge calls this for each row that goes. Only the first call may copy the history.
@@ -291,9 +291,9 @@ impl KeyIndex {
                 older.shrink_to_fit();
             }
             self.older_bytes = saturated(bytes_of(older));
-            self.tidy();
+            self.free_empty_extras();
         }
-        Trimmed::Kept(freed)
+        TrimOutcome::Kept(freed)
     }
 
     /// Returns the versions at or after revision `from`, the oldest first.
@@ -336,12 +336,12 @@ mod tests {
     fn a_key_with_a_lease_keeps_it_through_compactions_and_overwrites() {
         let mut key = key(&[2, 4]);
         key.set_lease(7);
-        assert!(matches!(key.trim(4, &[]), Trimmed::Kept(_)));
+        assert!(matches!(key.trim(4, &[]), TrimOutcome::Kept(_)));
         assert_eq!((key.lease(), key.older().len()), (7, 0));
         key.push(Version { main: 5, sub: 0, deleted: false });
         key.set_lease(0);
         assert_eq!((key.lease(), key.older().len()), (0, 1));
-        assert!(matches!(key.trim(5, &[]), Trimmed::Kept(_)));
+        assert!(matches!(key.trim(5, &[]), TrimOutcome::Kept(_)));
         assert!(key.rare.is_none());
     }
 
@@ -352,13 +352,13 @@ mod tests {
 
     #[test]
     fn a_history_of_more_than_4_gib_is_counted_exactly() {
-        let (mut key, row) = (key(&[1]), (1 << 30) + ROW_BYTES as i64);
+        let (mut key, row) = (key(&[1]), (1 << 30) + ROW_OVERHEAD_BYTES as i64);
         for main in 2..=9 {
             key.set_row_len(1 << 30);
             key.push(Version { main, sub: 0, deleted: false });
         }
         assert_eq!(key.held().history, 8 * row);
-        assert!(matches!(key.trim(7, &[]), Trimmed::Kept(freed) if freed == 6 * row));
+        assert!(matches!(key.trim(7, &[]), TrimOutcome::Kept(freed) if freed == 6 * row));
         assert_eq!((key.held().history, key.old_versions()), (2 * row, 2));
     }
 
@@ -367,8 +367,8 @@ mod tests {
         let left = |versions: &[i64], compacted| {
             let mut key = key(versions);
             match key.trim(compacted, &[]) {
-                Trimmed::Kept(_) => key.since(0).map(|version| version.main).collect(),
-                Trimmed::Gone => vec![],
+                TrimOutcome::Kept(_) => key.since(0).map(|version| version.main).collect(),
+                TrimOutcome::Gone => vec![],
             }
         };
         assert_eq!(left(&[2, 4, 8], 1), [2, 4, 8]);
@@ -424,8 +424,8 @@ mod tests {
             })
             .collect();
         let kept: Vec<Version> = match after.trim(compacted, listed) {
-            Trimmed::Kept(_) => after.since(0).collect(),
-            Trimmed::Gone => Vec::new(),
+            TrimOutcome::Kept(_) => after.since(0).collect(),
+            TrimOutcome::Gone => Vec::new(),
         };
         assert_eq!(kept, stays, "{versions:?} {listed:?}");
         // The rows are looked at one by one, most of them after the index was trimmed.

@@ -8,14 +8,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::cache::Cache;
-use super::key::{Fate, KeyIndex, Trimmed};
-use super::tree::{Held, Tree};
+use super::key::{KeyIndex, PurgeDecision, TrimOutcome};
+use super::tree::{QuotaBytes, Tree};
 use crate::store::body;
 use crate::store::cost::prices::Cost;
 use crate::store::events::Previous;
 use crate::store::key_range::{KeyRange, successor};
 use crate::store::rows::stored::SplitBytes;
-use crate::store::schema::{ROW_BYTES, Version, signed};
+use crate::store::schema::{ROW_OVERHEAD_BYTES, Version, signed};
 use kat_proto::mvccpb::KeyValue;
 
 /// The most keys that a read visits while it holds the lock once.
@@ -35,7 +35,7 @@ pub(crate) struct Keyspace {
     tree: Tree<KeyIndex>,
     /// The revision of the newest version.
     pub(crate) revision: i64,
-    flips: Vec<Flip>,
+    flips: Vec<LivenessChange>,
     /// Whether some `flips` were dropped to save memory, so that counting keys needs a scan.
     pub(crate) lacks_flips: bool,
     cache: Cache,
@@ -45,7 +45,7 @@ pub(crate) struct Keyspace {
 }
 
 /// The creation or deletion of a key in an entry that is not published yet.
-pub(crate) struct Flip {
+pub(crate) struct LivenessChange {
     main: i64,
     key: Bytes,
     is_alive: bool,
@@ -54,25 +54,25 @@ pub(crate) struct Flip {
 /// Whether a read of the index also needs the keys and the cached rows. Each costs an extra,
 /// uncached memory access.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Wants {
+pub(crate) struct ScanFields {
     pub(crate) keys: bool,
     pub(crate) bodies: bool,
 }
 
 /// A key's version that a read found in the index, with its metadata and row if those are in
 /// memory.
-pub(crate) struct Pick {
+pub(crate) struct IndexHit {
     /// The key; empty if the read did not ask for keys.
     pub(crate) key: Bytes,
     pub(crate) version: Version,
-    pub(crate) head: Option<Head>,
+    pub(crate) head: Option<KeyMetadata>,
     pub(crate) body: Option<Bytes>,
     pub(crate) row_len: u32,
 }
 
 /// The metadata that the index keeps for the newest version of a key.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Head {
+pub(crate) struct KeyMetadata {
     pub(crate) create_revision: i64,
     pub(crate) version: i64,
     pub(crate) lease: i64,
@@ -80,7 +80,7 @@ pub(crate) struct Head {
 }
 
 /// The result of a put in the index: the new version, its encoded row, and the previous state.
-pub(crate) struct Written {
+pub(crate) struct PutOutcome {
     pub(crate) kv: KeyValue,
     pub(crate) body: Bytes,
     pub(crate) previous: Previous,
@@ -89,7 +89,7 @@ pub(crate) struct Written {
 }
 
 /// A key's state before a change.
-struct Past {
+struct PreviousState {
     previous: Previous,
     lease: i64,
     /// Whether the change created or deleted the key.
@@ -125,7 +125,7 @@ impl Keyspace {
     /// Takes the recorded creations and deletions, once their entry is published. The caller drops
     /// them after it has released the lock: an entry may delete any number of keys.
     #[must_use]
-    pub(crate) fn settle(&mut self) -> Vec<Flip> {
+    pub(crate) fn take_flips(&mut self) -> Vec<LivenessChange> {
         self.lacks_flips = false;
         std::mem::take(&mut self.flips)
     }
@@ -148,7 +148,7 @@ impl Keyspace {
         key: &[u8],
         value: Bytes,
         lease: i64,
-    ) -> Written {
+    ) -> PutOutcome {
         let mut kv = KeyValue {
             key: Bytes::new(),
             create_revision: version.main,
@@ -158,7 +158,7 @@ impl Keyspace {
             lease,
         };
         let mut body = Bytes::new();
-        let mut past = Past { previous: Previous::None, lease: 0, flips: true };
+        let mut past = PreviousState { previous: Previous::None, lease: 0, flips: true };
         let limit = self.cache_bytes_max();
         self.tree.upsert(key, |found| {
             if let Some(index) = found.as_ref().filter(|index| index.is_alive()) {
@@ -175,13 +175,13 @@ impl Keyspace {
                 }
                 None => created.insert(KeyIndex::new(version)),
             };
-            index.fill(head(&kv, &body));
+            index.set_metadata(head(&kv, &body));
             index.ticket = self.cache.put(version, &body, limit);
-            let grown = Held { live: index.live_bytes() - was, history: was };
+            let grown = QuotaBytes { live: index.live_bytes() - was, history: was };
             (created, grown)
         });
         self.account(version, &kv.key, body.len(), &past);
-        Written { kv, body, previous: past.previous, lease: past.lease }
+        PutOutcome { kv, body, previous: past.previous, lease: past.lease }
     }
 
     /// Deletes a live key. Returns its previous state, and the lease that it had.
@@ -192,27 +192,31 @@ impl Keyspace {
             let was = index.live_bytes();
             let past = index.overwrite(version, &mut self.cache);
             let row_len = u32::try_from(row).expect("a key fits into a message");
-            index.fill(Head { row_len, ..Head::default() });
-            (past, false, Held { live: -was, history: was + signed((ROW_BYTES + row) as u64) })
+            index.set_metadata(KeyMetadata { row_len, ..KeyMetadata::default() });
+            (
+                past,
+                false,
+                QuotaBytes { live: -was, history: was + signed((ROW_OVERHEAD_BYTES + row) as u64) },
+            )
         });
         let past = past.expect("only what lives is deleted");
         self.account(version, key, row, &past);
         (past.previous, past.lease)
     }
 
-    fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &Past) {
-        self.bytes += ROW_BYTES + row;
+    fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &PreviousState) {
+        self.bytes += ROW_OVERHEAD_BYTES + row;
         Cost::count(|done| {
             (done.writes, done.written_bytes) = (done.writes + 1, done.written_bytes + row);
         });
         if past.flips {
             let (main, key) = (version.main, key.clone());
-            self.flips.push(Flip { main, key, is_alive: !version.deleted });
+            self.flips.push(LivenessChange { main, key, is_alive: !version.deleted });
         }
     }
 
     /// Caches a row that was fetched from the engine, if it is still the key's newest version.
-    pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: &Bytes) {
+    pub(crate) fn cache_row(&mut self, key: &[u8], version: Version, body: &Bytes) {
         let limit = self.cache_bytes_max();
         let Some(index) = self.tree.get_mut(key) else { return };
         if index.latest() == version && self.cache.get(index.ticket, version).is_none() {
@@ -247,10 +251,10 @@ impl Keyspace {
     }
 
     /// Looks up the version of `key` at revision `at`. The result's `key` field stays empty.
-    pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
+    pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<IndexHit> {
         let index = self.tree.get(key)?;
         let version = index.visible(at)?;
-        Some(Pick::new(Bytes::new(), index, version, Some(&self.cache)))
+        Some(IndexHit::new(Bytes::new(), index, version, Some(&self.cache)))
     }
 
     /// Returns the next live keys of a range at revision `at`, within limits on keys and row bytes.
@@ -260,14 +264,14 @@ impl Keyspace {
         (from, to): (&[u8], Option<&[u8]>),
         at: i64,
         (max, row_bytes_max): (usize, usize),
-        wants: Wants,
-    ) -> (Vec<Pick>, Option<Bytes>) {
+        wants: ScanFields,
+    ) -> (Vec<IndexHit>, Option<Bytes>) {
         let (mut picks, mut next) = (Vec::new(), None);
         let (mut seen, mut key_bytes, mut row_bytes) = (0, 0, 0);
         for (key, index) in self.tree.range(from, to) {
             if let Some(version) = index.visible(at) {
                 let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
-                let pick = Pick::new(name, index, version, wants.bodies.then_some(&self.cache));
+                let pick = IndexHit::new(name, index, version, wants.bodies.then_some(&self.cache));
                 (key_bytes, row_bytes) = (key_bytes + pick.key.len(), row_bytes + pick.row_len());
                 picks.push(pick);
             }
@@ -329,45 +333,45 @@ impl Keyspace {
         key: &[u8],
         row: usize,
         (to, listed): (i64, &[i64]),
-    ) -> Fate {
+    ) -> PurgeDecision {
         let Some(index) = self.tree.get_mut(key) else {
-            self.bytes -= ROW_BYTES + row;
-            return Fate::Goes;
+            self.bytes -= ROW_OVERHEAD_BYTES + row;
+            return PurgeDecision::Goes;
         };
         if index.survivor(to) == Some(version) {
-            return Fate::Survives;
+            return PurgeDecision::Survives;
         }
         if index.retains(version, to, listed) {
-            return Fate::Retained;
+            return PurgeDecision::Retained;
         }
-        self.bytes -= ROW_BYTES + row;
+        self.bytes -= ROW_OVERHEAD_BYTES + row;
         match index.trim(to, listed) {
-            Trimmed::Kept(0) => {}
-            Trimmed::Kept(freed) => {
-                let grown = Held { live: 0, history: -freed };
+            TrimOutcome::Kept(0) => {}
+            TrimOutcome::Kept(freed) => {
+                let grown = QuotaBytes { live: 0, history: -freed };
                 self.tree.update(key, |index| ((), index.is_alive(), grown));
             }
-            Trimmed::Gone => drop(self.tree.remove(key)),
+            TrimOutcome::Gone => drop(self.tree.remove(key)),
         }
-        Fate::Goes
+        PurgeDecision::Goes
     }
 }
 
-impl Pick {
+impl IndexHit {
     /// Creates a pick of `version`. If `cache` is given and has the row, the pick includes the row.
-    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> Pick {
+    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> IndexHit {
         if index.latest() != version {
             let row_len = index.old_row_len(version);
-            return Pick { key, version, head: None, body: None, row_len };
+            return IndexHit { key, version, head: None, body: None, row_len };
         }
-        let head = Head {
+        let head = KeyMetadata {
             create_revision: index.create_revision,
             version: index.version,
             lease: index.lease(),
             row_len: index.row_len(),
         };
         let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
-        Pick { key, version, head: Some(head), body, row_len: head.row_len }
+        IndexHit { key, version, head: Some(head), body, row_len: head.row_len }
     }
 
     /// The length of the row.
@@ -378,7 +382,7 @@ impl Pick {
 
 impl KeyIndex {
     /// Sets the metadata of the newest version.
-    pub(crate) fn fill(&mut self, head: Head) {
+    pub(crate) fn set_metadata(&mut self, head: KeyMetadata) {
         self.set_row_len(head.row_len);
         self.create_revision = head.create_revision;
         self.version = head.version;
@@ -386,7 +390,7 @@ impl KeyIndex {
     }
 
     /// Adds a version, and removes the previous version's row from the cache.
-    fn overwrite(&mut self, version: Version, cache: &mut Cache) -> Past {
+    fn overwrite(&mut self, version: Version, cache: &mut Cache) -> PreviousState {
         let (was_alive, lease) = (self.is_alive(), self.lease());
         // If a txn changes a key twice, the previous version is the one from before the txn.
         let is_first = self.latest().main < version.main;
@@ -397,13 +401,13 @@ impl KeyIndex {
             _ => Previous::Unknown,
         };
         self.push(version);
-        Past { previous, lease, flips: was_alive == version.deleted }
+        PreviousState { previous, lease, flips: was_alive == version.deleted }
     }
 }
 
-fn head(kv: &KeyValue, row: &[u8]) -> Head {
+fn head(kv: &KeyValue, row: &[u8]) -> KeyMetadata {
     let KeyValue { create_revision, version, lease, .. } = *kv;
-    Head { create_revision, version, lease, row_len: row_len(row.len()) }
+    KeyMetadata { create_revision, version, lease, row_len: row_len(row.len()) }
 }
 
 /// Converts a row's length to `u32`. A row arrived in one gRPC message, so the length always fits.
@@ -436,7 +440,7 @@ mod tests {
         assert_eq!(counts, [0, 1, 2, 1, 2, 1, 1]);
         let other = KeyRange::new(&"b".into(), &Bytes::new());
         assert_eq!((keyspace.count(&other, 4), keyspace.count(&other, 6)), (1, 0));
-        assert_eq!(keyspace.settle().len(), 5);
+        assert_eq!(keyspace.take_flips().len(), 5);
         assert_eq!(keyspace.count(&all, 6), 1);
     }
 
@@ -449,9 +453,9 @@ mod tests {
         }
         assert!(matches!(keyspace.in_memory(b"hot", 2000), Some(Some(_))));
         assert!(keyspace.in_memory(b"key 3", 2000).is_none());
-        keyspace.remember(b"key 3", version(6, false), &"row".into());
+        keyspace.cache_row(b"key 3", version(6, false), &"row".into());
         assert_eq!(keyspace.in_memory(b"key 3", 2000), Some(Some("row".into())));
-        keyspace.remember(b"hot", version(3, false), &"outdated".into());
+        keyspace.cache_row(b"hot", version(3, false), &"outdated".into());
         assert_ne!(keyspace.in_memory(b"hot", 2000), Some(Some("outdated".into())));
     }
 
@@ -461,15 +465,18 @@ mod tests {
         let mut main = 2;
         for _ in 0..100 {
             put(&mut keyspace, main, "lock");
-            let size = keyspace.bytes() - ROW_BYTES;
+            let size = keyspace.bytes() - ROW_OVERHEAD_BYTES;
             keyspace.delete(version(main + 1, true), &"lock".into());
             let (value, tombstone) = (version(main, false), version(main + 1, true));
             let row = body::encode(&mut KeyValue::default(), b"lock").len();
-            assert_eq!(keyspace.purge(value, b"lock", size, (main + 2, &[])), Fate::Goes);
-            assert_eq!(keyspace.purge(tombstone, b"lock", row, (main + 2, &[])), Fate::Goes);
+            assert_eq!(keyspace.purge(value, b"lock", size, (main + 2, &[])), PurgeDecision::Goes);
+            assert_eq!(
+                keyspace.purge(tombstone, b"lock", row, (main + 2, &[])),
+                PurgeDecision::Goes
+            );
             main += 2;
         }
-        drop(keyspace.settle());
+        drop(keyspace.take_flips());
         assert_eq!((keyspace.len(), keyspace.tree.len(), keyspace.bytes()), (0, 0, 0));
         assert!(keyspace.flips.is_empty());
     }

@@ -17,18 +17,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::chunk::{Chunk, Sorted};
+use super::chunk::{Chunk, SortedChunk};
 use super::key::KeyIndex;
 use super::keyspace::Keyspace;
-use super::newest::Newest;
+use super::newest::NewestRows;
 use super::tree::Run;
 use crate::budget;
 use crate::engine::Engine;
 use crate::store::lease::Leases;
-use crate::store::outcome::Damaged;
+use crate::store::outcome::StoreDamage;
 use crate::store::rows::reading::WholeRows;
-use crate::store::rows::stored::{SplitBytes, Stored};
-use crate::store::schema::{REVISIONS, ROW_BYTES, Version, revision_start};
+use crate::store::rows::stored::{SplitBytes, StoredRow};
+use crate::store::schema::{REVISIONS, ROW_OVERHEAD_BYTES, Version, revision_start};
 
 /// Runs a worker on one or more threads at once, and returns when all have ended.
 pub(crate) type Workers = fn(&(dyn Fn() + Sync));
@@ -64,7 +64,7 @@ pub(crate) fn load(
     (revision, cache_bytes): (i64, usize),
     leases: &mut Leases,
     workers: Workers,
-) -> Result<Keyspace, Damaged> {
+) -> Result<Keyspace, StoreDamage> {
     let sizes = Sizes { merge_at: budget::scaled(SIZES.merge_at), ..SIZES };
     Load { engine, revision, cache_bytes, sizes }.run(leases, workers)
 }
@@ -98,11 +98,11 @@ struct Part {
     bytes: usize,
     split: SplitBytes,
     has_leases: bool,
-    newest: Newest,
+    newest: NewestRows,
 }
 
 impl Load<'_> {
-    fn run(&self, leases: &mut Leases, workers: Workers) -> Result<Keyspace, Damaged> {
+    fn run(&self, leases: &mut Leases, workers: Workers) -> Result<Keyspace, StoreDamage> {
         let (starts, next) = (self.starts(), AtomicUsize::new(0));
         let runs =
             Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: self.sizes.merge_at });
@@ -135,20 +135,20 @@ impl Load<'_> {
             .into_tree();
         if all.has_leases {
             for (key, index) in tree.range(&[], None).filter(|(_, index)| index.lease() != 0) {
-                leases.attach(&key.to_vec(), 0, index.lease());
+                leases.move_key(&key.to_vec(), 0, index.lease());
             }
         }
         let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
         keyspace.load(tree, all.bytes);
         keyspace.split = all.split;
-        if let Some(from) = all.newest.from(keyspace.cache_bytes_max()) {
+        if let Some(from) = all.newest.first_fitting_revision(keyspace.cache_bytes_max()) {
             self.warm(from, &mut keyspace)?;
         }
         Ok(keyspace)
     }
 
     fn empty_part(&self) -> Part {
-        let newest = Newest::new(self.cache_bytes);
+        let newest = NewestRows::new(self.cache_bytes);
         Part { bytes: 0, split: SplitBytes::default(), has_leases: false, newest }
     }
 
@@ -175,10 +175,10 @@ impl Load<'_> {
         (from, to): (&[u8], Option<&[u8]>),
         chunk: &mut Chunk,
         runs: &Mutex<Runs>,
-    ) -> Result<Part, Damaged> {
+    ) -> Result<Part, StoreDamage> {
         let (mut part, mut failure) = (self.empty_part(), None);
         self.engine.scan_long(REVISIONS, from, to, &mut |key, row| {
-            let (Some(version), Some(row)) = (Version::parse(key), Stored::parse(row)) else {
+            let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
                 failure = Some(format!("bad row of a revision: {key:?}"));
                 return ControlFlow::Break(());
             };
@@ -191,26 +191,26 @@ impl Load<'_> {
                 add_run(chunk, runs);
             }
             chunk.push(version, &row);
-            part.bytes += ROW_BYTES + row.whole_len();
+            part.bytes += ROW_OVERHEAD_BYTES + row.whole_len();
             part.split += row.split_bytes();
             part.has_leases |= row.body.lease != 0;
             part.newest.push(version.main, row.whole_len());
             ControlFlow::Continue(())
         });
         add_run(chunk, runs);
-        failure.map_or(Ok(part), |why| Err(Damaged(why)))
+        failure.map_or(Ok(part), |why| Err(StoreDamage(why)))
     }
 
     /// Fills the cache with the rows from revision `from` on, and verifies the split rows among
     /// them.
-    fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), Damaged> {
+    fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), StoreDamage> {
         WholeRows::Live(self.engine).try_scan(
             (&revision_start(from), None),
             None,
             &mut |key, row| {
-                let (version, stored) = Stored::of(key, row);
+                let (version, stored) = StoredRow::of(key, row);
                 if !version.deleted {
-                    keyspace.remember(stored.body.key, version, &Bytes::copy_from_slice(row));
+                    keyspace.cache_row(stored.body.key, version, &Bytes::copy_from_slice(row));
                 }
                 ControlFlow::Continue(())
             },
@@ -220,7 +220,7 @@ impl Load<'_> {
 
 /// Sorts a chunk into a run, and merges all runs if they may repeat too many keys.
 fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
-    let Some(Sorted { first, run, repeats, entry_bytes }) = chunk.take() else { return };
+    let Some(SortedChunk { first, run, repeats, entry_bytes }) = chunk.take() else { return };
     let mut locked = runs.lock();
     locked.waiting.push((first, run));
     locked.repeats += repeats * entry_bytes;
@@ -335,7 +335,7 @@ mod tests {
         for main in 2..40 {
             let version = Version { main, sub: 0, deleted: false };
             let row = keyspace.put(version, &key, Bytes::new(), 0).body;
-            chunk.push(version, &Stored::parse(&row).unwrap());
+            chunk.push(version, &StoredRow::parse(&row).unwrap());
             add_run(&mut chunk, &runs);
             assert!(runs.lock().waiting.len() <= 5, "revision {main}");
         }

@@ -1,5 +1,5 @@
-//! [`Newest`]: finds the newest rows that fit into the cache, to warm the cache of a store that is
-//! opened. Their first revision is known only after all rows were read.
+//! [`NewestRows`]: finds the newest rows that fit into the cache, to warm the cache of a store that
+//! is opened. Their first revision is known only after all rows were read.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ const GROUP_ROWS: usize = 1000;
 const GROUPS_MAX: usize = ROWS_MAX / GROUP_ROWS;
 
 /// The sizes of the newest rows that a scan has seen, in groups of consecutive rows.
-pub(super) struct Newest {
+pub(super) struct NewestRows {
     groups: VecDeque<Group>,
     bytes_max: usize,
 }
@@ -21,10 +21,10 @@ struct Group {
     bytes: usize,
 }
 
-impl Newest {
+impl NewestRows {
     /// Creates a tracker for a cache of at most `bytes_max` bytes.
-    pub(super) fn new(bytes_max: usize) -> Newest {
-        Newest { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
+    pub(super) fn new(bytes_max: usize) -> NewestRows {
+        NewestRows { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
     }
 
     /// Counts the next row.
@@ -40,7 +40,7 @@ impl Newest {
     }
 
     /// Counts the rows of later revisions.
-    pub(super) fn append(&mut self, later: Newest) {
+    pub(super) fn append(&mut self, later: NewestRows) {
         later.groups.into_iter().for_each(|group| self.push_group(group));
     }
 
@@ -52,7 +52,7 @@ impl Newest {
     }
 
     /// Returns the revision from which on the rows fit into `bytes_max`; `None` if no group fits.
-    pub(super) fn from(&self, bytes_max: usize) -> Option<i64> {
+    pub(super) fn first_fitting_revision(&self, bytes_max: usize) -> Option<i64> {
         let mut bytes = 0;
         let fits = |group: &&Group| {
             bytes += group.bytes;
@@ -68,13 +68,13 @@ mod tests {
 
     #[test]
     fn the_newest_rows_are_those_that_fit() {
-        let (mut newest, mut later) = (Newest::new(30_000), Newest::new(30_000));
+        let (mut newest, mut later) = (NewestRows::new(30_000), NewestRows::new(30_000));
         (1..9901).for_each(|revision| newest.push(revision, 100));
         (9901..10_000).for_each(|revision| later.push(revision, 100));
         newest.append(later);
         // Whole groups of ten.
-        assert_eq!(newest.from(30_000), Some(9701));
-        assert_eq!(newest.from(15_000), Some(9851));
-        assert_eq!(newest.from(0), None);
+        assert_eq!(newest.first_fitting_revision(30_000), Some(9701));
+        assert_eq!(newest.first_fitting_revision(15_000), Some(9851));
+        assert_eq!(newest.first_fitting_revision(0), None);
     }
 }

@@ -12,7 +12,7 @@ use std::cmp::Ordering;
 
 /// The number of slots by which a full node grows. Doubling would leave a third of the memory
 /// unused.
-pub(super) const GROWTH: usize = 4;
+pub(super) const GROWTH_SLOTS: usize = 4;
 
 /// Distinct keys in ascending order. The prefix is common to all, but not always the longest.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl SortedKeys {
         let mut slots = Vec::with_capacity(count);
         for key in keys {
             bytes.extend_from_slice(&key[prefix..]);
-            slots.push(Slot { head: head(&key[prefix..]), end: short(bytes.len()) });
+            slots.push(Slot { head: head(&key[prefix..]), end: offset_u32(bytes.len()) });
         }
         SortedKeys { bytes, slots, prefix }
     }
@@ -138,19 +138,19 @@ impl SortedKeys {
             self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
         }
         if self.slots.len() == self.slots.capacity() {
-            self.slots.reserve_exact(GROWTH);
+            self.slots.reserve_exact(GROWTH_SLOTS);
         }
-        self.slots.insert(at, Slot { head: head(suffix), end: short(start) });
+        self.slots.insert(at, Slot { head: head(suffix), end: offset_u32(start) });
         self.slots[at..]
             .iter_mut()
-            .for_each(|slot| slot.end = short(slot.end as usize + suffix.len()));
+            .for_each(|slot| slot.end = offset_u32(slot.end as usize + suffix.len()));
     }
 
     pub(super) fn remove(&mut self, at: usize) {
         let (start, end) = (self.start(at), self.start(at + 1));
         self.bytes.drain(start..end);
         self.slots.remove(at);
-        self.slots[at..].iter_mut().for_each(|slot| slot.end -= short(end - start));
+        self.slots[at..].iter_mut().for_each(|slot| slot.end -= offset_u32(end - start));
         if self.slots.is_empty() {
             *self = SortedKeys::default();
         } else if self.bytes.capacity() > 2 * self.bytes.len() + 256 {
@@ -195,7 +195,7 @@ impl SortedKeys {
             let start = bytes.len();
             bytes.extend_from_slice(moved);
             bytes.extend_from_slice(&self.suffix(at)[skipped..]);
-            Slot { head: head(&bytes[start..]), end: short(bytes.len()) }
+            Slot { head: head(&bytes[start..]), end: offset_u32(bytes.len()) }
         };
         let slots = range.map(slot).collect();
         SortedKeys { bytes, slots, prefix }
@@ -210,7 +210,7 @@ pub(super) fn common_length(one: &[u8], other: &[u8]) -> usize {
     equal + bytes.take_while(|(one, other)| one == other).count()
 }
 
-fn short(position: usize) -> u32 {
+fn offset_u32(position: usize) -> u32 {
     u32::try_from(position).expect("the keys of a node, each from one request, fit into 4 GiB")
 }
 

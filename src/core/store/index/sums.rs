@@ -3,37 +3,37 @@
 
 use std::ops::{Add, Sub};
 
-use super::{Key, Node, Stamped, Tree};
+use super::{Key, Node, Tree, TreeValue};
 
 /// The bytes that rows count against the quota, live and history, or a change of those bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct QuotaBytes {
     /// The bytes of the newest versions of live keys.
     pub(crate) live: i64,
     /// The bytes of older versions and of deletions.
     pub(crate) history: i64,
 }
 
-impl Held {
+impl QuotaBytes {
     /// Returns the live bytes plus the history bytes.
     pub(crate) fn all(self) -> i64 {
         self.live + self.history
     }
 }
 
-impl Add for Held {
-    type Output = Held;
+impl Add for QuotaBytes {
+    type Output = QuotaBytes;
 
-    fn add(self, other: Held) -> Held {
-        Held { live: self.live + other.live, history: self.history + other.history }
+    fn add(self, other: QuotaBytes) -> QuotaBytes {
+        QuotaBytes { live: self.live + other.live, history: self.history + other.history }
     }
 }
 
-impl Sub for Held {
-    type Output = Held;
+impl Sub for QuotaBytes {
+    type Output = QuotaBytes;
 
-    fn sub(self, other: Held) -> Held {
-        Held { live: self.live - other.live, history: self.history - other.history }
+    fn sub(self, other: QuotaBytes) -> QuotaBytes {
+        QuotaBytes { live: self.live - other.live, history: self.history - other.history }
     }
 }
 
@@ -44,12 +44,12 @@ pub(super) struct Summary {
     pub(super) marked: usize,
     /// An upper bound for the stamps in the subtree.
     pub(super) stamp: i64,
-    pub(super) held: Held,
+    pub(super) held: QuotaBytes,
 }
 
 impl Summary {
     const EMPTY: Summary =
-        Summary { marked: 0, stamp: i64::MIN, held: Held { live: 0, history: 0 } };
+        Summary { marked: 0, stamp: i64::MIN, held: QuotaBytes { live: 0, history: 0 } };
 
     pub(super) fn and(self, other: Summary) -> Summary {
         let (marked, held) = (self.marked + other.marked, self.held + other.held);
@@ -57,10 +57,10 @@ impl Summary {
     }
 }
 
-impl<V: Stamped> Tree<V> {
+impl<V: TreeValue> Tree<V> {
     /// Counts the marked entries from `from` until before `to`, or to the end, and adds up the
     /// bytes of all entries there.
-    pub(crate) fn sum(&self, from: &[u8], to: Option<&[u8]>) -> (usize, Held) {
+    pub(crate) fn sum(&self, from: &[u8], to: Option<&[u8]>) -> (usize, QuotaBytes) {
         let until = to.map_or_else(|| self.root.summary(), |to| self.root.before(to.max(from)));
         let before = self.root.before(from);
         (until.marked - before.marked, until.held - before.held)
@@ -72,7 +72,7 @@ impl<V: Stamped> Tree<V> {
         &self,
         from: &[u8],
         skip: i64,
-        measure: fn(Held) -> i64,
+        measure: fn(QuotaBytes) -> i64,
     ) -> Option<(Key<'_>, &V)> {
         let mut left = measure(self.root.before(from).held) + skip;
         let mut is_inside = |held| {
@@ -96,7 +96,7 @@ impl<V: Stamped> Tree<V> {
     }
 }
 
-impl<V: Stamped> Node<V> {
+impl<V: TreeValue> Node<V> {
     /// Returns the totals of all entries below the node.
     pub(super) fn summary(&self) -> Summary {
         self.first_parts(self.len())

@@ -32,33 +32,33 @@ mod walk;
 use std::ops::ControlFlow;
 
 pub(super) use self::build::{Builder, Run};
-pub(crate) use self::sums::Held;
+pub(crate) use self::sums::QuotaBytes;
 use self::sums::Summary;
 use self::walk::Range;
-use super::sorted_keys::{GROWTH, Key, SortedKeys, common_length};
+use super::sorted_keys::{GROWTH_SLOTS, Key, SortedKeys, common_length};
 
 /// A tree value that has a size, and a stamp: a growing number that says when it last changed.
-pub(crate) trait Stamped {
+pub(crate) trait TreeValue {
     /// Returns the stamp of the value's last change. For a key, the stamp is a revision.
     fn stamp(&self) -> i64;
 
     /// Returns the bytes that the value's rows count against the quota.
-    fn held(&self) -> Held;
+    fn held(&self) -> QuotaBytes;
 }
 
-/// The most entries of a leaf. Like `BRANCH_MAX`, it is one less than a power of two, so that the
-/// extra entry which makes a node split still fits its array.
-const LEAF_MAX: usize = 31;
+/// The most entries of a leaf. Like `BRANCH_CHILDREN_MAX`, it is one less than a power of two, so
+/// that the extra entry which makes a node split still fits its array.
+const LEAF_ENTRIES_MAX: usize = 31;
 
 /// The most children of a branch.
-const BRANCH_MAX: usize = 63;
+const BRANCH_CHILDREN_MAX: usize = 63;
 
 /// The size below which a leaf is merged with a neighbour. `BRANCH_MIN` is the same for a branch.
-const LEAF_MIN: usize = LEAF_MAX / 4;
-const BRANCH_MIN: usize = BRANCH_MAX / 4;
+const LEAF_MIN: usize = LEAF_ENTRIES_MAX / 4;
+const BRANCH_MIN: usize = BRANCH_CHILDREN_MAX / 4;
 
 // The marks of two leaves that are being joined must fit one word.
-const _: () = assert!(LEAF_MAX + LEAF_MIN < 64);
+const _: () = assert!(LEAF_ENTRIES_MAX + LEAF_MIN < 64);
 
 /// An ordered map from byte keys, with a count of its marked entries.
 ///
@@ -105,10 +105,10 @@ struct Change {
     was: bool,
     is: bool,
     stamp: i64,
-    grown: Held,
+    grown: QuotaBytes,
 }
 
-impl<V: Stamped> Tree<V> {
+impl<V: TreeValue> Tree<V> {
     /// Makes an empty tree.
     pub(crate) fn new() -> Self {
         Self { root: Node::Leaf(Leaf::new()), len: 0 }
@@ -150,7 +150,7 @@ impl<V: Stamped> Tree<V> {
     pub(crate) fn upsert(
         &mut self,
         key: &[u8],
-        write: impl FnOnce(Option<&mut V>) -> (Option<V>, Held),
+        write: impl FnOnce(Option<&mut V>) -> (Option<V>, QuotaBytes),
     ) {
         let len = &mut self.len;
         let (_, split) = self.root.upsert(key, |value| {
@@ -170,7 +170,7 @@ impl<V: Stamped> Tree<V> {
     pub(crate) fn update<R>(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(&mut V) -> (R, bool, Held),
+        change: impl FnOnce(&mut V) -> (R, bool, QuotaBytes),
     ) -> Option<R> {
         self.root.update(key, change).map(|(result, _)| result)
     }
@@ -222,7 +222,7 @@ impl<V: Stamped> Tree<V> {
     }
 }
 
-impl<V: Stamped> Node<V> {
+impl<V: TreeValue> Node<V> {
     fn len(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.keys.len(),
@@ -239,8 +239,8 @@ impl<V: Stamped> Node<V> {
 
     fn is_too_large(&self) -> bool {
         match self {
-            Node::Leaf(_) => self.len() > LEAF_MAX,
-            Node::Branch(_) => self.len() > BRANCH_MAX,
+            Node::Leaf(_) => self.len() > LEAF_ENTRIES_MAX,
+            Node::Branch(_) => self.len() > BRANCH_CHILDREN_MAX,
         }
     }
 
@@ -321,7 +321,7 @@ impl<V: Stamped> Node<V> {
     fn upsert(
         &mut self,
         key: &[u8],
-        write: impl FnOnce(Option<&mut V>) -> (Option<V>, Held),
+        write: impl FnOnce(Option<&mut V>) -> (Option<V>, QuotaBytes),
     ) -> (Change, Split<V>) {
         match self {
             Node::Leaf(leaf) => match leaf.find(key) {
@@ -343,7 +343,7 @@ impl<V: Stamped> Node<V> {
     fn update<R>(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(&mut V) -> (R, bool, Held),
+        change: impl FnOnce(&mut V) -> (R, bool, QuotaBytes),
     ) -> Option<(R, Change)> {
         match self {
             Node::Leaf(leaf) => {
@@ -371,7 +371,7 @@ impl<V: Stamped> Node<V> {
                 let (value, change) = branch.children[at].remove(key)?;
                 branch.recount(at, change);
                 if branch.children[at].is_too_small() {
-                    branch.mend(at);
+                    branch.rebalance_child(at);
                 }
                 Some((value, change))
             }
@@ -412,7 +412,7 @@ impl<V: Stamped> Node<V> {
     }
 }
 
-impl<V: Stamped> Leaf<V> {
+impl<V: TreeValue> Leaf<V> {
     fn new() -> Self {
         Self { keys: SortedKeys::default(), values: Vec::new(), marks: 0 }
     }
@@ -427,10 +427,10 @@ impl<V: Stamped> Leaf<V> {
     }
 
     fn marked_before(&self, at: usize) -> usize {
-        (self.marks & below(at)).count_ones() as usize
+        (self.marks & mask_below(at)).count_ones() as usize
     }
 
-    fn mark(&mut self, at: usize, is: bool, grown: Held) -> Change {
+    fn mark(&mut self, at: usize, is: bool, grown: QuotaBytes) -> Change {
         let was = self.marks >> at & 1 == 1;
         self.marks = self.marks & !(1 << at) | u64::from(is) << at;
         Change { was, is, stamp: self.values[at].stamp(), grown }
@@ -438,15 +438,15 @@ impl<V: Stamped> Leaf<V> {
 
     fn insert(&mut self, at: usize, key: &[u8], value: V) -> (Change, Split<V>) {
         if self.values.len() == self.values.capacity() {
-            self.values.reserve_exact(GROWTH);
+            self.values.reserve_exact(GROWTH_SLOTS);
         }
         self.keys.insert(at, key);
         self.values.insert(at, value);
-        let (low, high) = (self.marks & below(at), self.marks & !below(at));
+        let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
         self.marks = low | high << 1;
         let change = self.mark(at, true, self.values[at].held());
         let len = self.keys.len();
-        if len <= LEAF_MAX {
+        if len <= LEAF_ENTRIES_MAX {
             return (change, None);
         }
         let (separator, right) = self.split_off(if at == len - 1 { at } else { len / 2 });
@@ -454,8 +454,8 @@ impl<V: Stamped> Leaf<V> {
     }
 
     fn remove(&mut self, at: usize) -> (V, Change) {
-        let change = self.mark(at, false, Held::default() - self.values[at].held());
-        let (low, high) = (self.marks & below(at), self.marks & !below(at));
+        let change = self.mark(at, false, QuotaBytes::default() - self.values[at].held());
+        let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
         self.marks = low | high >> 1;
         self.keys.remove(at);
         (self.values.remove(at), change)
@@ -467,8 +467,8 @@ impl<V: Stamped> Leaf<V> {
             values: self.values.split_off(at),
             marks: self.marks >> at,
         };
-        self.marks &= below(at);
-        if at < LEAF_MAX {
+        self.marks &= mask_below(at);
+        if at < LEAF_ENTRIES_MAX {
             self.values.shrink_to_fit();
         }
         (self.separator(&right), right)
@@ -483,7 +483,7 @@ impl<V: Stamped> Leaf<V> {
     }
 }
 
-impl<V: Stamped> Branch<V> {
+impl<V: TreeValue> Branch<V> {
     fn of(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
         let summaries = vec![left.summary(), right.summary()];
         let separators = SortedKeys::of([separator].into_iter());
@@ -505,9 +505,9 @@ impl<V: Stamped> Branch<V> {
     /// Inserts the right half of child `at`, which has split. Splits this branch too if it
     /// overflows.
     fn adopt(&mut self, at: usize, separator: &[u8], right: Node<V>) -> Split<V> {
-        self.share(at, separator, right);
+        self.insert_right_half(at, separator, right);
         let len = self.children.len();
-        if len <= BRANCH_MAX {
+        if len <= BRANCH_CHILDREN_MAX {
             return None;
         }
         // At the end the new half leaves with its left neighbour, because a
@@ -518,7 +518,7 @@ impl<V: Stamped> Branch<V> {
 
     /// Merges child `at`, which became too small, with a neighbour, and splits the result evenly if
     /// it is too large for one node.
-    fn mend(&mut self, at: usize) {
+    fn rebalance_child(&mut self, at: usize) {
         let at = at.saturating_sub(1);
         let separator = self.separators.get(at).to_vec();
         self.separators.remove(at);
@@ -529,12 +529,12 @@ impl<V: Stamped> Branch<V> {
         left.join(&separator, right);
         if left.is_too_large() {
             let (separator, right) = left.split_off(left.len() / 2);
-            self.share(at, &separator, right);
+            self.insert_right_half(at, &separator, right);
         }
     }
 
     /// Inserts the right half of child `at` after that child, and updates both summaries.
-    fn share(&mut self, at: usize, separator: &[u8], right: Node<V>) {
+    fn insert_right_half(&mut self, at: usize, separator: &[u8], right: Node<V>) {
         self.summaries[at] = self.children[at].summary();
         self.summaries.insert(at + 1, right.summary());
         self.separators.insert(at, separator);
@@ -554,7 +554,7 @@ impl<V: Stamped> Branch<V> {
 }
 
 /// Returns a bit mask for the marks of a leaf's first `at` entries.
-fn below(at: usize) -> u64 {
+fn mask_below(at: usize) -> u64 {
     (1 << at) - 1
 }
 

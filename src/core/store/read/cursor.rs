@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 
-use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::schema::signed;
-use crate::store::view::Source;
+use crate::store::view::RevisionReader;
 
 /// The position of a scan over a key range, which reads the index in slices.
 #[derive(Clone)]
@@ -14,18 +14,18 @@ pub(crate) struct Cursor {
     /// The next key to visit; `None` at the end of the range.
     from: Option<Bytes>,
     to: Option<Bytes>,
-    wants: Wants,
+    wants: ScanFields,
 }
 
 impl Cursor {
     /// Creates a cursor at the start of `range`.
-    pub(crate) fn new(range: &KeyRange, wants: Wants) -> Cursor {
+    pub(crate) fn new(range: &KeyRange, wants: ScanFields) -> Cursor {
         let from = (!range.is_empty()).then(|| range.from.clone());
         Cursor { from, to: range.to.clone(), wants }
     }
 
     /// Returns up to `max` of the next keys. The result is empty only at the end of the scan.
-    pub(crate) fn slice(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
+    pub(crate) fn slice(&mut self, source: RevisionReader<'_>, max: usize) -> Vec<IndexHit> {
         self.slice_within(source, max, usize::MAX)
     }
 
@@ -33,13 +33,13 @@ impl Cursor {
     /// row that exceeds `bytes` in total.
     pub(crate) fn slice_within(
         &mut self,
-        source: Source<'_>,
+        source: RevisionReader<'_>,
         max: usize,
         bytes: usize,
-    ) -> Vec<Pick> {
+    ) -> Vec<IndexHit> {
         let max = (max, if self.wants.bodies { bytes } else { usize::MAX });
         while let Some(from) = &self.from {
-            if !source.goes_on() {
+            if !source.should_continue() {
                 self.from = None;
                 break;
             }
@@ -56,9 +56,9 @@ impl Cursor {
     }
 
     /// Counts the remaining keys of the range, by scanning them.
-    pub(crate) fn count(mut self, source: Source<'_>) -> i64 {
+    pub(crate) fn count(mut self, source: RevisionReader<'_>) -> i64 {
         let mut count = 0;
-        self.wants = Wants::default();
+        self.wants = ScanFields::default();
         while self.from.is_some() {
             count += signed(self.slice(source, SLICE_KEYS_MAX).len() as u64);
         }

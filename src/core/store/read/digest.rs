@@ -12,15 +12,15 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::hash::HashWalk;
-use crate::engine::scrub::SLICE_BYTES;
-use crate::engine::{Flaw, Throttle};
-use crate::store::auth::Accounts;
-use crate::store::command::{Request, operation, read_entry};
+use crate::engine::scrub::THROTTLE_STEP_BYTES;
+use crate::engine::{ScrubError, Throttle};
+use crate::store::auth::AuthStore;
+use crate::store::command::{Request, operation_name, read_entry};
 use crate::store::lease::TTL_MAX;
-use crate::store::outcome::Applied;
+use crate::store::outcome::AppliedEntry;
 use crate::store::reader::Reader;
 use crate::store::stock::is_etcd_entry;
-use crate::store::view::Shared;
+use crate::store::view::SharedStore;
 use kat_proto::authpb::Permission;
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, Member};
 use kat_proto::ids::LogIndex;
@@ -51,14 +51,14 @@ pub struct Digest {
 
 /// A store's state at the entry that marks a scrub, whose keys are not hashed yet. The purge of a
 /// later compaction waits while this value exists.
-pub struct Mark {
+pub struct ScrubMark {
     /// The index of the marked entry.
     pub index: LogIndex,
     /// The members of the cluster.
     pub members: Vec<Member>,
     digest: Digest,
     keys: HashWalk,
-    store: Arc<Shared>,
+    store: Arc<SharedStore>,
 }
 
 /// Returns the no-op command that marks its entry as the point at which a scrub compares stores.
@@ -68,8 +68,8 @@ pub(crate) fn mark_request() -> Request {
 }
 
 /// Returns whether an entry has a scrub mark. Only an entry with a checkpoint is decoded again.
-pub(crate) fn has_mark(data: &Bytes, applied: &Applied) -> bool {
-    let name = operation(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
+pub(crate) fn has_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
+    let name = operation_name(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
     applied.answers.iter().any(|answer| answer.operation == name)
         && !is_etcd_entry(data)
         && read_entry(data).into_iter().filter_map(|it| it.1).any(|it| it.1 == mark_request())
@@ -78,7 +78,7 @@ pub(crate) fn has_mark(data: &Bytes, applied: &Applied) -> bool {
 impl Reader {
     /// Captures the store's state for a scrub. Only the applier may call this, between two entries;
     /// it reads no file.
-    pub(crate) fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> ScrubMark {
         let store = Arc::clone(&self.shared());
         let keys = HashWalk::new(&store, 0).expect("the newest revision is readable");
         let state = store.state.read();
@@ -100,11 +100,11 @@ impl Reader {
         };
         let index = state.published.applied;
         drop(state);
-        Mark { index, members, digest, keys, store }
+        ScrubMark { index, members, digest, keys, store }
     }
 
     /// Verifies the store's files on disk, and then the large values, which hashes do not read.
-    pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         // Clone the `Arc`, so that the store can be replaced during the scrub.
         Arc::clone(&self.shared()).engine.scrub(throttle)?;
         self.check_values(throttle)
@@ -112,7 +112,7 @@ impl Reader {
 
     /// Verifies each large value against its stub. Opening a store reads only the stubs.
     #[doc(hidden)]
-    pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+    pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         match self.split_bytes() {
             0 => Ok(()),
             _ => Arc::clone(&self.shared()).rows().check(self.revision(), throttle),
@@ -131,7 +131,7 @@ impl Reader {
     }
 }
 
-impl Mark {
+impl ScrubMark {
     /// Returns the revision of the keyspace.
     pub fn revision(&self) -> i64 {
         self.digest.revision
@@ -140,13 +140,13 @@ impl Mark {
     /// Returns whether a purge waits for this mark, while the store uses over half of its quota.
     fn delays_purge(&self) -> bool {
         let compacted = self.store.state.read().published.compacted;
-        compacted > self.digest.compact_revision && self.store.exceeds(50)
+        compacted > self.digest.compact_revision && self.store.exceeds_quota_percent(50)
     }
 
     /// Hashes the keys, and returns the complete digest. Returns `None` if the throttle stops the
     /// scan, or if the scan delays an urgent purge.
     pub(crate) fn digest(mut self, throttle: &mut Throttle<'_>) -> Option<Digest> {
-        while let Some(bytes) = self.keys.slice_within(SLICE_ROWS_MAX, SLICE_BYTES) {
+        while let Some(bytes) = self.keys.slice_within(SLICE_ROWS_MAX, THROTTLE_STEP_BYTES) {
             if !throttle(bytes as u64) || self.delays_purge() {
                 return None;
             }
@@ -167,7 +167,7 @@ fn add_member(sum: u32, mut member: Member) -> u32 {
 }
 
 /// Returns the checksum of users and roles, and that of passwords.
-fn sum_accounts(accounts: &Accounts) -> (u32, u32) {
+fn sum_accounts(accounts: &AuthStore) -> (u32, u32) {
     let (mut sum, mut passwords) = (add(0, &[u8::from(accounts.is_on())]), 0);
     for name in accounts.users() {
         let Ok(user) = accounts.user(&name) else { continue };

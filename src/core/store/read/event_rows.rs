@@ -13,19 +13,19 @@ use prost::Message as _;
 use prost::encoding::encode_varint;
 
 use super::history::event;
-use super::range_rows::framed;
+use super::range_rows::field_len;
 use crate::store::events::Previous;
-use crate::store::index::keyspace::Pick;
+use crate::store::index::keyspace::IndexHit;
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
-use crate::store::rows::stored::Stored;
+use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{Version, revision_start};
-use crate::store::view::{ListRead, ListView, Source};
+use crate::store::view::{ListRead, ListView, RevisionReader};
 use kat_proto::mvccpb::Event;
 
 /// The protobuf tag of the field `events` in a `WatchResponse`.
-const EVENTS: u8 = 0x5a;
+const EVENTS_FIELD_TAG: u8 = 0x5a;
 const PREV_KV: u8 = 0x1a;
 
 /// The most rows that one scan of the engine visits, with `SCAN_BYTES` as the limit in bytes.
@@ -45,7 +45,7 @@ pub(crate) struct EventFilter {
 /// bytes from the same position.
 #[derive(Clone)]
 pub struct EventRows {
-    revision: Arc<Pinned>,
+    revision: Arc<PinnedRevision>,
     /// The sub-revision of the next row.
     sub: u32,
     /// The number of events that are not read yet. `bytes` is their encoded length.
@@ -54,7 +54,7 @@ pub struct EventRows {
     longest: usize,
 }
 
-struct Pinned {
+struct PinnedRevision {
     filter: EventFilter,
     after: ListView,
     /// The pin of the previous revision, unless that is compacted. It also keeps the rows of
@@ -63,7 +63,8 @@ struct Pinned {
 }
 
 /// A callback that gets an event's sub-revision, the event, its previous version, and its length.
-type Visit<'a> = dyn FnMut(u32, Event, Option<(Source<'_>, Pick)>, usize) -> ControlFlow<()> + 'a;
+type Visit<'a> =
+    dyn FnMut(u32, Event, Option<(RevisionReader<'_>, IndexHit)>, usize) -> ControlFlow<()> + 'a;
 
 impl Reader {
     /// Measures the events of a revision, and divides them into fragments of less than
@@ -76,10 +77,10 @@ impl Reader {
     ) -> Result<Vec<EventRows>, Rejection> {
         let view = self.view(revision)?;
         let before = view.shared().view(revision - 1).ok().map(|view| ListView::new(&view));
-        let revision = Arc::new(Pinned { filter, after: ListView::new(&view), before });
+        let revision = Arc::new(PinnedRevision { filter, after: ListView::new(&view), before });
         let mut fragments = Vec::<EventRows>::new();
         revision.visit(0, &mut |sub, _, _, len| {
-            let bytes = framed(len);
+            let bytes = field_len(len);
             match fragments.last_mut().filter(|last| last.bytes + bytes < fragment_bytes) {
                 Some(last) => {
                     (last.events, last.bytes) = (last.events + 1, last.bytes + bytes);
@@ -120,7 +121,7 @@ impl EventRows {
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let (begin, mut has_enough) = (out.len(), false);
         self.revision.visit(self.sub, &mut |sub, event, previous, len| {
-            out.push(EVENTS);
+            out.push(EVENTS_FIELD_TAG);
             encode_varint(len as u64, out);
             event.encode_raw(out);
             if let Some((source, pick)) = previous {
@@ -139,7 +140,7 @@ impl EventRows {
     }
 }
 
-impl Pinned {
+impl PinnedRevision {
     fn compacted(&self) -> Result<i64, Rejection> {
         Ok(self.after.read()?.source().shared.state.read().published.compacted)
     }
@@ -149,13 +150,13 @@ impl Pinned {
         let (after, before) = (self.after.read()?, self.before.as_ref().map(ListView::read));
         let (before, filter) = (before.transpose()?, &self.filter);
         let before = before.as_ref().filter(|_| filter.prev_kv).map(ListRead::source);
-        let Source { shared, at: main, .. } = after.source();
+        let RevisionReader { shared, at: main, .. } = after.source();
         loop {
             let (from, to) =
                 (Version { main, sub, deleted: false }.key(), revision_start(main + 1));
             let (mut rows, mut seen, mut bytes, mut has_gap) = (Vec::new(), 0, 0, false);
             shared.rows().scan((&from, Some(&to)), Some(&filter.range), &mut |key, row| {
-                let (version, Stored { body, .. }) = Stored::of(key, row);
+                let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
                 has_gap |= version.sub != sub;
                 (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
                 let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
@@ -176,7 +177,7 @@ impl Pinned {
                 let previous = source.and_then(|it| Some((it, it.pick(&found.kv.key)?)));
                 let event =
                     Event { r#type: found.deleted.into(), kv: Some(found.kv), prev_kv: None };
-                let more = previous.as_ref().map_or(0, |(_, pick)| framed(pick.row_len()));
+                let more = previous.as_ref().map_or(0, |(_, pick)| field_len(pick.row_len()));
                 let len = event.encoded_len() + more;
                 if visit(sub, event, previous, len).is_break() {
                     return Ok(());

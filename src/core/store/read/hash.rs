@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use crc32c::{crc32c, crc32c_append};
 
-use crate::store::outcome::Hashed;
+use crate::store::outcome::KvHash;
 use crate::store::rejection::Rejection;
-use crate::store::rows::stored::Stored;
+use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{
-    ALARMS, AUTH, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair,
-    pair_row, revision_start,
+    ALARMS, AUTH, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, decode_i64,
+    decode_pair, encode_pair, meta, revision_start,
 };
-use crate::store::view::{Pace, Shared, View};
+use crate::store::view::{Pace, SharedStore, View};
 
 /// The name of etcd's bucket of keys, with which every HashKV begins.
 const BUCKET: &[u8] = b"key";
@@ -47,7 +47,7 @@ impl Hasher {
 
     /// Hashes the next row. `is_alive` says whether it is its key's live version at the hashed
     /// revision.
-    pub(in crate::store) fn row(&mut self, version: Version, row: &Stored<'_>, is_alive: bool) {
+    pub(in crate::store) fn row(&mut self, version: Version, row: &StoredRow<'_>, is_alive: bool) {
         self.is_anything_alive |= is_alive;
         if version.deleted && version.main == self.compacted {
             return;
@@ -67,8 +67,8 @@ impl Hasher {
     }
 
     /// Returns the HashKV of the rows hashed so far.
-    pub(crate) fn finish(&self) -> Hashed {
-        Hashed {
+    pub(crate) fn finish(&self) -> KvHash {
+        KvHash {
             hash: if self.is_anything_alive { self.sum } else { self.sum_of_all },
             compact_revision: self.compacted,
             revision: self.revision,
@@ -79,10 +79,10 @@ impl Hasher {
 /// Returns the HashKV at a revision; 0 is the current one. The result is meaningless if `pace`
 /// stops the scan.
 pub(crate) fn hash_kv(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedStore>,
     revision: i64,
     pace: &Pace,
-) -> Result<Hashed, Rejection> {
+) -> Result<KvHash, Rejection> {
     if let Some(kept) = shared.hashes.lock().get(revision) {
         return Ok(kept);
     }
@@ -109,7 +109,7 @@ pub(crate) struct HashWalk {
 
 impl HashWalk {
     /// Begins a hash at a revision; 0 is the current one.
-    pub(crate) fn new(shared: &Arc<Shared>, revision: i64) -> Result<HashWalk, Rejection> {
+    pub(crate) fn new(shared: &Arc<SharedStore>, revision: i64) -> Result<HashWalk, Rejection> {
         let state = shared.state.read();
         let published = state.published;
         // A negative revision hashes nothing, but is no error.
@@ -140,7 +140,7 @@ impl HashWalk {
                 return ControlFlow::Break(());
             }
             (count, bytes) = (count + 1, bytes + key.len() + row.len());
-            let (version, row) = Stored::of(key, row);
+            let (version, row) = StoredRow::of(key, row);
             let state = shared.state.read();
             let index = state.keyspace.get(row.body.key);
             let is_doomed = version.main <= compacted
@@ -162,20 +162,20 @@ impl HashWalk {
     }
 
     /// Returns the HashKV of the rows hashed so far.
-    pub(crate) fn finish(&self) -> Hashed {
+    pub(crate) fn finish(&self) -> KvHash {
         self.hasher.finish()
     }
 }
 
 /// Returns a checksum over all rows that must be equal on all members, at one entry. The result is
 /// meaningless if `pace` stops the scan.
-pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
+pub(crate) fn hash(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
     let pinned = {
         let state = shared.state.read();
         shared.pin(state.published, state.published.compacted)
     };
     let frozen = shared.engine.freeze();
-    let compacted = frozen.get(META, meta::SCHEDULED).and_then(|row| number(&row));
+    let compacted = frozen.get(META, meta::SCHEDULED).and_then(|row| decode_i64(&row));
     let compacted = compacted.unwrap_or(pinned.published.compacted);
     let (mut sum, mut rows) = (0, 0_usize);
     frozen.scan(REVISIONS, &[], None, &mut |key, row| {
@@ -183,7 +183,7 @@ pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
         if rows.is_multiple_of(SLICE_ROWS_MAX) && !pace() {
             return ControlFlow::Break(());
         }
-        let (version, row) = Stored::of(key, row);
+        let (version, row) = StoredRow::of(key, row);
         let state = shared.state.read();
         let survivor = state.keyspace.get(row.body.key).and_then(|index| index.survivor(compacted));
         drop(state);
@@ -194,7 +194,7 @@ pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
     });
     frozen.scan(LEASES, &[], None, &mut |key, row| {
         // Older versions, and members that have received a snapshot, lack checkpoints.
-        let plain = pair(row).map(|(ttl, remaining)| pair_row(ttl, remaining.max(0)));
+        let plain = decode_pair(row).map(|(ttl, remaining)| encode_pair(ttl, remaining.max(0)));
         sum = crc32c_append(crc32c_append(sum, key), plain.as_ref().map_or(row, |row| &row[..]));
         ControlFlow::Continue(())
     });

@@ -17,9 +17,9 @@ use crate::store::events::{Changes, Event, History, Previous};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::rows::reading::{WholeRows, damaged};
-use crate::store::rows::stored::Stored;
+use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{REVISIONS, VALUES, Version, revision_start};
-use crate::store::view::{Shared, View};
+use crate::store::view::{SharedStore, View};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
@@ -29,7 +29,7 @@ const ROWS_MAX: usize = 1000;
 /// The most rows that one call looks up through the index, though it always completes a revision.
 const VERSIONS_MAX: usize = 500;
 /// The most versions of a range that are collected from the index and sorted by revision: 256 KiB.
-const GATHERED_MAX: usize = 16 << 10;
+const GATHERED_VERSIONS_MAX: usize = 16 << 10;
 /// The number of rows that a sequential scan reads in about the time of one point lookup.
 const ROWS_PER_LOOKUP: i64 = 8;
 /// The number of rows that are prefetched together while reads wait for the disk.
@@ -41,7 +41,7 @@ type Bounds = (usize, usize);
 /// A builder of one batch of past events.
 ///
 /// - The batch ends only between revisions, and before a revision that needs too much memory.
-struct Piece {
+struct HistoryBuilder {
     changes: Vec<Changes>,
     bytes: usize,
     bytes_max: Bounds,
@@ -52,9 +52,9 @@ struct Piece {
     last: i64,
 }
 
-impl Piece {
-    fn new(bytes_max: Bounds, rows_max: usize) -> Piece {
-        Piece {
+impl HistoryBuilder {
+    fn new(bytes_max: Bounds, rows_max: usize) -> HistoryBuilder {
+        HistoryBuilder {
             changes: Vec::new(),
             bytes: 0,
             bytes_max,
@@ -66,7 +66,7 @@ impl Piece {
     }
 
     /// Counts the row of `version`, and returns true, if the batch has room for that row.
-    fn takes(&mut self, version: Version) -> bool {
+    fn try_count_row(&mut self, version: Version) -> bool {
         let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.0;
         if self.is_too_large() || is_full && version.main != self.last {
             return false;
@@ -116,13 +116,13 @@ pub(super) fn event(version: Version, row: Bytes) -> Event {
 
 /// Returns the next batch of a range's events, from revision `from` on.
 pub(crate) fn history(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedStore>,
     range: &KeyRange,
     from: Revision,
     bytes_max: Bounds,
 ) -> Result<History, Rejection> {
     let Some(view) = view_from(shared, from.0)? else {
-        return Ok(Piece::new((0, 0), 0).end(from.0));
+        return Ok(HistoryBuilder::new((0, 0), 0).end(from.0));
     };
     match range.single() {
         Some(key) => Ok(of_key(shared, &view, key, from.0, bytes_max)),
@@ -131,16 +131,16 @@ pub(crate) fn history(
 }
 
 /// A range of revisions that stays readable even after a purge. Its rows keep their disk space.
-pub(crate) struct Hold {
+pub(crate) struct HistoryHold {
     rows: Box<dyn Frozen + Send + Sync>,
     pub(crate) revisions: RangeInclusive<i64>,
 }
 
-impl Hold {
+impl HistoryHold {
     /// Holds the revisions from `first` up to the newest. No purge may have reached them.
-    pub(in crate::store) fn new(shared: &Shared, first: i64) -> Option<Hold> {
+    pub(in crate::store) fn new(shared: &SharedStore, first: i64) -> Option<HistoryHold> {
         let revisions = first..=shared.state.read().published.revision;
-        Some(Hold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
+        Some(HistoryHold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
     }
 
     /// Returns the next batch of a range's events, from the held revision `from` on.
@@ -151,7 +151,7 @@ impl Hold {
 }
 
 /// Pins the history from revision `from` on. Returns `None` if `from` is a future revision.
-fn view_from(shared: &Arc<Shared>, from: i64) -> Result<Option<View>, Rejection> {
+fn view_from(shared: &Arc<SharedStore>, from: i64) -> Result<Option<View>, Rejection> {
     let state = shared.state.read();
     let published = state.published;
     if from < published.compacted {
@@ -161,7 +161,7 @@ fn view_from(shared: &Arc<Shared>, from: i64) -> Result<Option<View>, Rejection>
 }
 
 fn of_range(
-    shared: &Shared,
+    shared: &SharedStore,
     view: &View,
     range: &KeyRange,
     from: i64,
@@ -175,10 +175,10 @@ fn of_range(
 
 /// The versions of a range's keys from a revision on, by revision; `None` if they are
 /// so many that all rows should be read instead.
-fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<Vec<Version>> {
+fn gather(shared: &SharedStore, view: &View, range: &KeyRange, since: i64) -> Option<Vec<Version>> {
     let end = view.published.revision + 1;
     let max = usize::try_from((end - since) / ROWS_PER_LOOKUP).unwrap_or(usize::MAX);
-    let max = max.clamp(VERSIONS_MAX, GATHERED_MAX);
+    let max = max.clamp(VERSIONS_MAX, GATHERED_VERSIONS_MAX);
     let mut versions = Vec::new();
     let mut next = Some(range.from.clone());
     while let Some(from) = next {
@@ -195,10 +195,10 @@ fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<
 }
 
 /// Reads the rows of the sorted `versions` into one batch of events.
-fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
-    let mut piece = Piece::new(bytes_max, VERSIONS_MAX);
+fn read(shared: &SharedStore, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
+    let mut piece = HistoryBuilder::new(bytes_max, VERSIONS_MAX);
     for (at, version) in versions.iter().enumerate() {
-        if !piece.takes(*version) {
+        if !piece.try_count_row(*version) {
             return piece.end(version.main);
         }
         if at.is_multiple_of(PREFETCH_ROWS) && shared.engine.is_cold() {
@@ -221,13 +221,13 @@ fn scan(
     revisions: RangeInclusive<i64>,
     bytes_max: Bounds,
 ) -> History {
-    let mut piece = Piece::new(bytes_max, ROWS_MAX);
+    let mut piece = HistoryBuilder::new(bytes_max, ROWS_MAX);
     let (from, newest) = revisions.into_inner();
     let (start, end) = (revision_start(from), revision_start(newest + 1));
     let mut next = newest + 1;
     rows.scan((&start, Some(&end)), Some(range), &mut |key, row| {
-        let (version, Stored { body, .. }) = Stored::of(key, row);
-        if !piece.takes(version) {
+        let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
+        if !piece.try_count_row(version) {
             next = version.main;
             return ControlFlow::Break(());
         }
@@ -240,17 +240,17 @@ fn scan(
 }
 
 /// Returns the next batch of one key's events. The index has its versions, so no scan is needed.
-fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: Bounds) -> History {
+fn of_key(shared: &SharedStore, view: &View, key: &[u8], from: i64, bytes_max: Bounds) -> History {
     let newest = view.published.revision;
     let mut next = newest + 1;
     let mut versions = Vec::new();
-    let mut bound = Piece::new((usize::MAX, usize::MAX), VERSIONS_MAX);
+    let mut bound = HistoryBuilder::new((usize::MAX, usize::MAX), VERSIONS_MAX);
     let state = shared.state.read();
     for version in state.keyspace.get(key).into_iter().flat_map(|index| index.since(from)) {
         if version.main > newest {
             break;
         }
-        if !bound.takes(version) {
+        if !bound.try_count_row(version) {
             next = version.main;
             break;
         }
@@ -262,7 +262,11 @@ fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: Bounds
 }
 
 /// Returns a key's version just before `revision`; `None` if it is missing or compacted.
-pub(crate) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
+pub(crate) fn before(
+    shared: &Arc<SharedStore>,
+    key: &[u8],
+    revision: Revision,
+) -> Option<KeyValue> {
     let view = shared.view(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
     view.source().get(key)
 }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 
 use super::cursor::Cursor;
 use crate::store::body;
-use crate::store::index::keyspace::{Head, Pick, SLICE_KEYS_MAX, Wants, row_len};
+use crate::store::index::keyspace::{IndexHit, KeyMetadata, SLICE_KEYS_MAX, ScanFields, row_len};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::signed;
-use crate::store::view::{Source, parts};
+use crate::store::view::{RevisionReader, fetch_batches};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kat_proto::mvccpb::KeyValue;
@@ -43,7 +43,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns whether a sort or filter needs all keys of the range, before the limit can apply.
-    fn is_whole(&self) -> bool {
+    fn needs_whole_range(&self) -> bool {
         let is_natural = self.target == SortTarget::Key && self.order != SortOrder::Descend;
         !is_natural || self.bounds_mod() || self.bounds_create()
     }
@@ -64,7 +64,7 @@ impl<'a> Plan<'a> {
 
     /// Returns whether the rows must be read, for the values in the response or for a sort by
     /// value.
-    pub(in crate::store) fn shows_values(&self) -> bool {
+    pub(in crate::store) fn needs_rows(&self) -> bool {
         !self.request.keys_only || self.sorts_values()
     }
 
@@ -74,7 +74,7 @@ impl<'a> Plan<'a> {
 
     /// Returns whether the response holds every row of the range: there is no limit and no filter.
     pub(in crate::store) fn holds_all_rows(&self) -> bool {
-        self.limit == 0 && self.shows_values() && !self.bounds_mod() && !self.bounds_create()
+        self.limit == 0 && self.needs_rows() && !self.bounds_mod() && !self.bounds_create()
     }
 
     pub(in crate::store) fn holds_mod(&self, revision: i64) -> bool {
@@ -89,12 +89,14 @@ impl<'a> Plan<'a> {
     pub(in crate::store) fn keys_held(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
-            limit => limit.saturating_add(1).saturating_mul(1 + usize::from(self.is_whole())),
+            limit => {
+                limit.saturating_add(1).saturating_mul(1 + usize::from(self.needs_whole_range()))
+            }
         }
     }
 
     /// Walks the range. Returns the keys that may be in the answer, and how many it has looked at.
-    fn select(&self, source: Source<'_>, cursor: &mut Cursor) -> (Vec<Pick>, usize) {
+    fn select(&self, source: RevisionReader<'_>, cursor: &mut Cursor) -> (Vec<IndexHit>, usize) {
         let (max, mut chosen, mut seen) = (keys_looked_at(self.request), Vec::new(), 0);
         while seen < max {
             let mut slice = cursor.slice(source, max - seen);
@@ -103,10 +105,11 @@ impl<'a> Plan<'a> {
             }
             seen += slice.len();
             slice.retain(|pick| self.holds_mod(pick.version.main));
-            while self.needs_heads() && !slice.is_empty() && source.goes_on() {
+            while self.needs_heads() && !slice.is_empty() && source.should_continue() {
                 let reads = self.sorts_values() || slice.iter().any(|pick| pick.head.is_none());
-                let count = parts(&mut slice).next().filter(|_| reads).map(|part| part.len());
-                let mut part: Vec<Pick> = slice.drain(..count.unwrap_or(slice.len())).collect();
+                let count =
+                    fetch_batches(&mut slice).next().filter(|_| reads).map(|part| part.len());
+                let mut part: Vec<IndexHit> = slice.drain(..count.unwrap_or(slice.len())).collect();
                 self.complete(source, &mut part);
                 part.retain(|pick| {
                     pick.head.is_some_and(|it| self.holds_create(it.create_revision))
@@ -121,7 +124,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Fills in each key's metadata, and its row if the request sorts by value.
-    fn complete(&self, source: Source<'_>, part: &mut [Pick]) {
+    fn complete(&self, source: RevisionReader<'_>, part: &mut [IndexHit]) {
         if self.target != SortTarget::Value && part.iter().all(|pick| pick.head.is_some()) {
             return;
         }
@@ -129,16 +132,20 @@ impl<'a> Plan<'a> {
         for pick in part {
             if let (None, Some(row)) = (pick.head, &pick.body) {
                 let KeyValue { create_revision, version, lease, .. } = body::decode(row.clone());
-                pick.head =
-                    Some(Head { create_revision, version, lease, row_len: row_len(row.len()) });
+                pick.head = Some(KeyMetadata {
+                    create_revision,
+                    version,
+                    lease,
+                    row_len: row_len(row.len()),
+                });
             }
-            pick.body.take_if(|_| !self.shows_values());
+            pick.body.take_if(|_| !self.needs_rows());
         }
     }
 
     /// Appends `later` to `chosen`, and drops the keys that can no longer be within the limit. One
     /// key more than the limit stays, to show that there are more.
-    fn add(&self, chosen: &mut Vec<Pick>, mut later: Vec<Pick>) {
+    fn add(&self, chosen: &mut Vec<IndexHit>, mut later: Vec<IndexHit>) {
         if chosen.is_empty() {
             *chosen = later;
         } else {
@@ -160,8 +167,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Sorts keys as the request asks. Keys that tie stay in ascending key order.
-    fn sort(&self, picks: &mut [Pick]) {
-        let head = |pick: &Pick| pick.head.unwrap_or_default();
+    fn sort(&self, picks: &mut [IndexHit]) {
+        let head = |pick: &IndexHit| pick.head.unwrap_or_default();
         match self.target {
             SortTarget::Key if self.is_reversed() => picks.reverse(),
             SortTarget::Key => {}
@@ -174,7 +181,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn sort_by<K: Ord>(&self, picks: &mut [Pick], key: impl Fn(&Pick) -> K) {
+    fn sort_by<K: Ord>(&self, picks: &mut [IndexHit], key: impl Fn(&IndexHit) -> K) {
         match self.order {
             SortOrder::None | SortOrder::Ascend => picks.sort_by_cached_key(key),
             SortOrder::Descend => picks.sort_by_cached_key(|pick| Reverse(key(pick))),
@@ -203,23 +210,23 @@ pub(crate) fn check(request: &RangeRequest) -> Result<(), Rejection> {
 /// Returns the most live keys that a request visits; `usize::MAX` if it needs the whole range.
 pub(crate) fn keys_looked_at(request: &RangeRequest) -> usize {
     match Plan::new(request) {
-        Ok(plan) if !plan.is_whole() && plan.limit > 0 => plan.limit.saturating_add(1),
+        Ok(plan) if !plan.needs_whole_range() && plan.limit > 0 => plan.limit.saturating_add(1),
         Ok(_) => usize::MAX,
         Err(_refused) => 0,
     }
 }
 
 /// Runs a range request at the revision of `source`. `revision` goes into the response header.
-pub(crate) fn answer(
-    source: Source<'_>,
+pub(crate) fn run_range(
+    source: RevisionReader<'_>,
     request: &RangeRequest,
     revision: i64,
 ) -> Result<RangeResponse, Rejection> {
     let plan = Plan::new(request)?;
     let range = KeyRange::new(&request.key, &request.range_end);
     let count = source.count(&range);
-    let by_body = plan.shows_values();
-    let mut cursor = Cursor::new(&range, Wants { keys: !by_body, bodies: by_body });
+    let by_body = plan.needs_rows();
+    let mut cursor = Cursor::new(&range, ScanFields { keys: !by_body, bodies: by_body });
     let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
     if request.count_only {
         response.count = count.unwrap_or_else(|| cursor.count(source));
@@ -229,7 +236,8 @@ pub(crate) fn answer(
     response.count = count.unwrap_or_else(|| signed(seen as u64) + cursor.count(source));
     plan.sort(&mut picks);
     response.more = plan.cut(&mut picks);
-    response.kvs = if by_body { full(source, picks) } else { heads(source, picks) };
+    response.kvs =
+        if by_body { kvs_with_values(source, picks) } else { kvs_without_values(source, picks) };
     for kv in response.kvs.iter_mut().filter(|_| request.keys_only && by_body) {
         // Copy the key: a slice of the row would keep the whole row in memory.
         (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
@@ -238,9 +246,12 @@ pub(crate) fn answer(
 }
 
 /// Returns the complete `KeyValue` of each pick, fetching rows where needed.
-pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
+pub(crate) fn kvs_with_values(
+    source: RevisionReader<'_>,
+    mut picks: Vec<IndexHit>,
+) -> Vec<KeyValue> {
     for part in picks.chunks_mut(SLICE_KEYS_MAX) {
-        if !source.goes_on() {
+        if !source.should_continue() {
             return Vec::new();
         }
         source.fetch(part);
@@ -250,11 +261,14 @@ pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
 }
 
 /// Returns the `KeyValue` of each pick without its value, for `keys_only`.
-pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
+pub(crate) fn kvs_without_values(
+    source: RevisionReader<'_>,
+    mut picks: Vec<IndexHit>,
+) -> Vec<KeyValue> {
     let mut kvs = Vec::with_capacity(picks.len());
-    for part in parts(&mut picks) {
+    for part in fetch_batches(&mut picks) {
         if part.iter().any(|pick| pick.head.is_none()) {
-            if !source.goes_on() {
+            if !source.should_continue() {
                 return Vec::new();
             }
             source.fetch(part);
@@ -265,7 +279,7 @@ pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
 }
 
 /// Builds a `KeyValue` without a value. It uses the index's copy of the key, so the row is freed.
-fn take_head(pick: &mut Pick) -> KeyValue {
+fn take_head(pick: &mut IndexHit) -> KeyValue {
     let (create_revision, version, lease) = match (pick.head, pick.body.take()) {
         (Some(head), _) => (head.create_revision, head.version, head.lease),
         (None, row) => {
@@ -288,7 +302,7 @@ pub(crate) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64)
 }
 
 /// Whether a request asks for nothing but the newest version of one key.
-pub(crate) fn is_plain(request: &RangeRequest) -> bool {
+pub(crate) fn is_single_get(request: &RangeRequest) -> bool {
     request.range_end.is_empty()
         && request.revision <= 0
         && !request.keys_only
@@ -296,12 +310,12 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
 }
 
 /// Returns whether a request wants ascending key order, with no filter on revisions.
-pub(crate) fn is_natural(request: &RangeRequest) -> bool {
-    Plan::new(request).is_ok_and(|plan| !plan.is_whole())
+pub(crate) fn is_key_ordered(request: &RangeRequest) -> bool {
+    Plan::new(request).is_ok_and(|plan| !plan.needs_whole_range())
 }
 
 /// Returns whether a request wants keys with values in ascending key order, without a filter.
 pub(crate) fn is_list(request: &RangeRequest) -> Result<bool, Rejection> {
     check(request)?;
-    Ok(is_natural(request) && !request.keys_only && !request.count_only)
+    Ok(is_key_ordered(request) && !request.keys_only && !request.count_only)
 }

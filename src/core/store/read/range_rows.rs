@@ -12,8 +12,8 @@ use prost::Message as _;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::cursor::Cursor;
-use super::range::{header, heads};
-use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use super::range::{header, kvs_without_values};
+use crate::store::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::signed;
@@ -21,7 +21,7 @@ use crate::store::view::{ListView, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 /// The protobuf tag of the field `kvs` in a `RangeResponse`: field 2, length-delimited.
-const KVS: u8 = 0x12;
+const KVS_FIELD_TAG: u8 = 0x12;
 
 /// A reader that encodes a range response at one revision while it is sent. A clone reads the same
 /// bytes from the same position.
@@ -51,7 +51,7 @@ impl RangeRows {
         let limit = limit.unwrap_or(usize::MAX);
         let source = view.source();
         let keys_only = request.keys_only;
-        let mut scout = Cursor::new(&range, Wants { keys: keys_only, bodies: false });
+        let mut scout = Cursor::new(&range, ScanFields { keys: keys_only, bodies: false });
         let (mut rows, mut bytes, mut longest, mut more) = (0, 0, 0, false);
         while !more {
             let left = limit - rows;
@@ -62,15 +62,18 @@ impl RangeRows {
             more = picks.len() > left;
             picks.truncate(left);
             rows += picks.len();
-            longest = picks.iter().map(Pick::row_len).fold(longest, usize::max);
+            longest = picks.iter().map(IndexHit::row_len).fold(longest, usize::max);
             bytes += match keys_only {
-                true => heads(source, picks).iter().map(|kv| framed(kv.encoded_len())).sum(),
-                false => picks.iter().map(|pick| framed(pick.row_len())).sum::<usize>(),
+                true => kvs_without_values(source, picks)
+                    .iter()
+                    .map(|kv| field_len(kv.encoded_len()))
+                    .sum(),
+                false => picks.iter().map(|pick| field_len(pick.row_len())).sum::<usize>(),
             };
         }
         let seen = signed(rows as u64) + i64::from(more);
         let count = source.count(&range).unwrap_or_else(|| seen + scout.count(source));
-        let cursor = Cursor::new(&range, Wants { keys: keys_only, bodies: !keys_only });
+        let cursor = Cursor::new(&range, ScanFields { keys: keys_only, bodies: !keys_only });
         RangeRows {
             view: Arc::new(ListView::new(view)),
             revision: view.published.revision,
@@ -122,13 +125,13 @@ impl RangeRows {
             assert!(!picks.is_empty(), "a pinned revision keeps its rows");
             self.left -= picks.len();
             if self.keys_only {
-                let kvs = heads(read.source(), picks);
+                let kvs = kvs_without_values(read.source(), picks);
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
                 continue;
             }
             read.source().fetch(&mut picks);
             for body in picks.into_iter().filter_map(|pick| pick.body) {
-                out.push(KVS);
+                out.push(KVS_FIELD_TAG);
                 encode_varint(body.len() as u64, out);
                 out.extend_from_slice(&body);
             }
@@ -141,6 +144,6 @@ impl RangeRows {
 }
 
 /// Returns the encoded length of a protobuf field that holds a message of `row` bytes.
-pub(super) fn framed(row: usize) -> usize {
+pub(super) fn field_len(row: usize) -> usize {
     1 + encoded_len_varint(row as u64) + row
 }

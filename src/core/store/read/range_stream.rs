@@ -12,20 +12,20 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::cursor::Cursor;
-use super::range::{answer, full, header, heads, is_natural};
-use crate::store::index::keyspace::Wants;
+use super::range::{header, is_key_ordered, kvs_with_values, kvs_without_values, run_range};
+use crate::store::index::keyspace::ScanFields;
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::view::{Shared, Source, View};
+use crate::store::view::{RevisionReader, SharedStore, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kat_proto::mvccpb::KeyValue;
 
 /// The number of keys in the first chunk of a RangeStream, as in etcd.
-const FIRST_KEYS: i64 = 10;
+const FIRST_CHUNK_KEYS: i64 = 10;
 
 /// A range response that is read in chunks, one for each message of a RangeStream.
 pub struct RangeStream {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     /// The store's revision when the stream began, for the header of the last chunk.
     revision: i64,
     at: i64,
@@ -41,7 +41,7 @@ enum Pieces {
 impl RangeStream {
     /// Begins a stream at the revision of `view`, with chunks of about `bytes_target` bytes.
     pub(crate) fn new(view: &View, request: &RangeRequest, bytes_target: usize) -> RangeStream {
-        let pieces = if is_natural(request) || request.count_only {
+        let pieces = if is_key_ordered(request) || request.count_only {
             Pieces::InOrder(InOrder::new(view.source(), request, bytes_target))
         } else {
             Pieces::Sorted(request.clone())
@@ -63,7 +63,7 @@ impl RangeStream {
         let (kvs, end) = match &mut self.pieces {
             Pieces::InOrder(pieces) => pieces.next(view.source()),
             Pieces::Sorted(request) => {
-                let RangeResponse { kvs, more, count, .. } = answer(view.source(), request, 0)?;
+                let RangeResponse { kvs, more, count, .. } = run_range(view.source(), request, 0)?;
                 (kvs, Some(End { more, count }))
             }
         };
@@ -95,18 +95,18 @@ struct InOrder {
 }
 
 impl InOrder {
-    fn new(source: Source<'_>, request: &RangeRequest, bytes_target: usize) -> InOrder {
+    fn new(source: RevisionReader<'_>, request: &RangeRequest, bytes_target: usize) -> InOrder {
         let range = KeyRange::new(&request.key, &request.range_end);
         let count = source
             .count(&range)
-            .unwrap_or_else(|| Cursor::new(&range, Wants::default()).count(source));
+            .unwrap_or_else(|| Cursor::new(&range, ScanFields::default()).count(source));
         let limit = usize::try_from(request.limit.max(0)).unwrap_or(usize::MAX);
         let left = Some(limit).filter(|limit| *limit > 0);
-        let wants = Wants { keys: request.keys_only, bodies: !request.keys_only };
+        let wants = ScanFields { keys: request.keys_only, bodies: !request.keys_only };
         InOrder {
             cursor: Cursor::new(&range, wants),
             left: if request.count_only { Some(0) } else { left },
-            keys: FIRST_KEYS.min(if request.limit == 0 { i64::MAX } else { request.limit }),
+            keys: FIRST_CHUNK_KEYS.min(if request.limit == 0 { i64::MAX } else { request.limit }),
             bytes_target,
             count,
             keys_only: request.keys_only,
@@ -114,7 +114,7 @@ impl InOrder {
         }
     }
 
-    fn next(&mut self, source: Source<'_>) -> (Vec<KeyValue>, Option<End>) {
+    fn next(&mut self, source: RevisionReader<'_>) -> (Vec<KeyValue>, Option<End>) {
         let kvs = self.next_kvs(source);
         let has_rest = !self.cursor.clone().slice(source, 1).is_empty();
         let is_cut = self.left == Some(0);
@@ -123,7 +123,7 @@ impl InOrder {
         (kvs, is_last.then_some(End { more, count: self.count }))
     }
 
-    fn next_kvs(&mut self, source: Source<'_>) -> Vec<KeyValue> {
+    fn next_kvs(&mut self, source: RevisionReader<'_>) -> Vec<KeyValue> {
         let mut piece = RangeResponse::default();
         let mut bytes = 0;
         let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
@@ -134,7 +134,11 @@ impl InOrder {
             if picks.is_empty() {
                 break;
             }
-            let next = if self.keys_only { heads(source, picks) } else { full(source, picks) };
+            let next = if self.keys_only {
+                kvs_without_values(source, picks)
+            } else {
+                kvs_with_values(source, picks)
+            };
             bytes += next.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
             piece.kvs.extend(next);
         }

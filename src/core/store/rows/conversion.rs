@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::stored::{LARGE_BYTES, SplitBytes, Stored, split};
+use super::stored::{SPLIT_ROW_BYTES_MIN, SplitBytes, StoredRow, split};
 use crate::engine::{Batch, SpanRoom};
 use crate::store::reader::Reader;
 use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
-use crate::store::view::Shared;
+use crate::store::view::SharedStore;
 
 /// The bytes that one step of the conversion reads. The next flush waits for the step.
 pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
@@ -37,7 +37,7 @@ impl Reader {
                 usize::try_from(room).map_or(bytes_max, |room| room.min(bytes_max))
             }
             SpanRoom::Bytes(_) => {
-                shared.warn_of_room();
+                shared.warn_of_low_space();
                 return false;
             }
             SpanRoom::Busy => return true,
@@ -52,12 +52,13 @@ impl Reader {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + row.len();
-            let ((version, stored), mut batch) = (Stored::of(key, row), Batch::default());
+            let ((version, stored), mut batch) = (StoredRow::of(key, row), Batch::default());
             if let Some(sizes) = split(key, row, &mut batch) {
                 shared.replace_row((stored.body.key, version), batch, sizes);
             }
             // The old copy of a stub may be left from a step before a crash.
-            last_large = (LARGE_BYTES <= stored.whole_len()).then_some(version).or(last_large);
+            last_large =
+                (SPLIT_ROW_BYTES_MIN <= stored.whole_len()).then_some(version).or(last_large);
             ControlFlow::Continue(())
         });
         if let Some(last) = last_large {
@@ -82,10 +83,10 @@ impl Reader {
     }
 }
 
-impl Shared {
-    fn warn_of_room(&self) {
+impl SharedStore {
+    fn warn_of_low_space(&self) {
         let state = self.state.read();
-        let (in_use, split) = (state.in_use().unsigned_abs(), state.keyspace.split.whole);
+        let (in_use, split) = (state.bytes_in_use().unsigned_abs(), state.keyspace.split.whole);
         drop(state);
         // A store smaller than one step has little to gain, and so has one with few unsplit rows.
         let waits = STEP_BYTES as u64 <= in_use && split + STEP_BYTES_MIN <= in_use;

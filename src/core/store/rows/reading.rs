@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::stored::{LARGE_BYTES, Stored, is_stub, unpack};
-use crate::engine::scrub::SLICE_BYTES;
-use crate::engine::{Batch, Change, Engine, Family, Flaw, Frozen, Throttle, Visit};
+use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, is_stub, unpack};
+use crate::engine::scrub::THROTTLE_STEP_BYTES;
+use crate::engine::{Batch, Change, Engine, Family, Frozen, ScrubError, Throttle, Visit};
 use crate::store::key_range::KeyRange;
-use crate::store::outcome::Damaged;
-use crate::store::schema::{REVISIONS, RevisionKey, VALUES, number, revision_start};
-use crate::store::view::Shared;
+use crate::store::outcome::StoreDamage;
+use crate::store::schema::{REVISIONS, RevisionKey, VALUES, decode_i64, revision_start};
+use crate::store::view::SharedStore;
 
 /// The bytes of stubs, and of the small rows between them, that are buffered before one scan reads
 /// their values.
@@ -23,7 +23,7 @@ const JOINED_VALUE_BYTES: usize = 8 << 20;
 const LONG_SCAN_ROWS: usize = 128;
 
 /// A row to fetch: its key, and its length according to the index.
-pub(in crate::store) type Wanted = (RevisionKey, usize);
+pub(in crate::store) type RowToFetch = (RevisionKey, usize);
 
 /// The bounds of a scan: the first row key, and the exclusive end, if any.
 type Span<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -68,7 +68,7 @@ impl WholeRows<'_> {
         span: Span<'_>,
         of: Option<&KeyRange>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), StoreDamage> {
         self.scan_verified(span, of, &mut |key, row, value| {
             visit(key, value.map_or(row, |value| value.whole))
         })
@@ -89,9 +89,9 @@ impl WholeRows<'_> {
         span: Span<'_>,
         of: Option<&KeyRange>,
         visit: &mut VisitVerified<'_>,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), StoreDamage> {
         let wants = |key: &[u8], row: &[u8]| {
-            is_stub(row) && of.is_none_or(|range| range.holds(Stored::of(key, row).1.body.key))
+            is_stub(row) && of.is_none_or(|range| range.holds(StoredRow::of(key, row).1.body.key))
         };
         let mut checked = Ok(());
         self.join(span, &wants, &mut |key, row, packed| {
@@ -99,7 +99,7 @@ impl WholeRows<'_> {
                 return visit(key, row, None);
             }
             if let Some(packed) = packed
-                && let Some(whole) = Stored::of(key, row).1.unpack(packed.clone())
+                && let Some(whole) = StoredRow::of(key, row).1.unpack(packed.clone())
             {
                 return visit(key, row, Some(Value { packed: &packed, whole: &whole }));
             }
@@ -114,17 +114,17 @@ impl WholeRows<'_> {
         self,
         last: i64,
         throttle: &mut Throttle<'_>,
-    ) -> Result<(), Flaw> {
+    ) -> Result<(), ScrubError> {
         let (mut next, end) = (Some(Vec::new()), revision_start(last + 1));
         while let Some(from) = next.take() {
             let mut bytes = 0;
             let checked = self.try_scan((&from, Some(&end)), None, &mut |key, row| {
                 bytes += key.len() + row.len();
-                next = (4 * SLICE_BYTES <= bytes).then(|| [key, &[0]].concat());
+                next = (4 * THROTTLE_STEP_BYTES <= bytes).then(|| [key, &[0]].concat());
                 if next.is_some() { Break(()) } else { Continue(()) }
             });
-            checked.map_err(|Damaged(why)| Flaw::Damaged(why))?;
-            throttle(bytes as u64).then_some(()).ok_or_else(Flaw::stopped)?;
+            checked.map_err(|StoreDamage(why)| ScrubError::Damaged(why))?;
+            throttle(bytes as u64).then_some(()).ok_or_else(ScrubError::stopped)?;
         }
         Ok(())
     }
@@ -144,7 +144,7 @@ impl WholeRows<'_> {
             }
             match wants(key, row) {
                 true => {
-                    value_bytes += Stored::of(key, row).1.whole_len();
+                    value_bytes += StoredRow::of(key, row).1.whole_len();
                     waiting.put(VALUES, key, row);
                 }
                 false if waiting.is_empty() || JOINED_BYTES <= row.len() => {
@@ -199,7 +199,7 @@ impl WholeRows<'_> {
         unpack(packed).unwrap_or_else(|| self.fail(&damaged(key)))
     }
 
-    pub(in crate::store) fn fail(self, Damaged(why): &Damaged) -> ! {
+    pub(in crate::store) fn fail(self, StoreDamage(why): &StoreDamage) -> ! {
         match self {
             WholeRows::Live(engine) => engine.fail(why),
             WholeRows::Frozen(frozen) => frozen.fail(why),
@@ -228,22 +228,22 @@ impl WholeRows<'_> {
     }
 }
 
-pub(in crate::store) fn damaged(key: &[u8]) -> Damaged {
-    let revision = key.get(..8).and_then(number).unwrap_or_default();
-    Damaged(format!("a value of revision {revision} is not intact"))
+pub(in crate::store) fn damaged(key: &[u8]) -> StoreDamage {
+    let revision = key.get(..8).and_then(decode_i64).unwrap_or_default();
+    StoreDamage(format!("a value of revision {revision} is not intact"))
 }
 
-fn keys_of(wanted: &[Wanted], selects: impl Fn(usize) -> bool) -> Vec<&[u8]> {
+fn keys_of(wanted: &[RowToFetch], selects: impl Fn(usize) -> bool) -> Vec<&[u8]> {
     wanted.iter().filter(|(_, len)| selects(*len)).map(|(key, _)| &**key).collect()
 }
 
-impl Shared {
+impl SharedStore {
     pub(in crate::store) fn rows(&self) -> WholeRows<'_> {
         WholeRows::Live(&*self.engine)
     }
 
     /// Returns the whole rows for `wanted`, in order. A large row is read without its stub.
-    pub(in crate::store) fn get_many(&self, wanted: &[Wanted]) -> Vec<Option<Bytes>> {
+    pub(in crate::store) fn get_many(&self, wanted: &[RowToFetch]) -> Vec<Option<Bytes>> {
         if 1 < wanted.len() && self.engine.is_cold() {
             self.prefetch(wanted);
         }
@@ -251,9 +251,9 @@ impl Shared {
             true => Vec::new().into_iter(),
             false => self.engine.get_many(family, &keys).into_iter(),
         };
-        let mut values = get(VALUES, keys_of(wanted, |len| LARGE_BYTES <= len));
+        let mut values = get(VALUES, keys_of(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
         let mut rows = Vec::from_iter(wanted.iter().map(|(key, len)| {
-            let packed = (LARGE_BYTES <= *len).then(|| values.next())???;
+            let packed = (SPLIT_ROW_BYTES_MIN <= *len).then(|| values.next())???;
             Some(self.rows().unpack(key, packed))
         }));
         let others = wanted.iter().zip(&rows).filter(|(_, row)| row.is_none());
@@ -267,9 +267,12 @@ impl Shared {
     }
 
     /// Brings rows from the disk into the engine's cache.
-    pub(in crate::store) fn prefetch(&self, wanted: &[Wanted]) {
+    pub(in crate::store) fn prefetch(&self, wanted: &[RowToFetch]) {
         let is_converted = self.is_converted.load(Ordering::Relaxed);
-        self.engine.prefetch(VALUES, &keys_of(wanted, |len| LARGE_BYTES <= len));
-        self.engine.prefetch(REVISIONS, &keys_of(wanted, |len| len < LARGE_BYTES || !is_converted));
+        self.engine.prefetch(VALUES, &keys_of(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
+        self.engine.prefetch(
+            REVISIONS,
+            &keys_of(wanted, |len| len < SPLIT_ROW_BYTES_MIN || !is_converted),
+        );
     }
 }

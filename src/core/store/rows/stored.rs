@@ -1,4 +1,4 @@
-//! [`Stored`]: a whole row or a stub. Also splits a row into a stub and a value (`schema.rs`).
+//! [`StoredRow`]: a whole row or a stub. Also splits a row into a stub and a value (`schema.rs`).
 
 use std::ops::{AddAssign, SubAssign};
 
@@ -8,20 +8,20 @@ use lz4::block::{compress_to_buffer, decompress};
 
 use super::crc;
 use crate::engine::Batch;
-use crate::store::body::Body;
+use crate::store::body::KeyValueRef;
 use crate::store::schema::{REVISIONS, VALUES, Version};
 
 /// The length in bytes from which a row is split. Readers accept either form at any length.
-pub(super) const LARGE_BYTES: usize = 2048;
+pub(super) const SPLIT_ROW_BYTES_MIN: usize = 2048;
 /// The first byte of a stub. No protobuf field has this tag, so no whole row begins with it.
 const STUB: u8 = 0;
 /// The highest ratio by which LZ4 decompression can expand data.
 const EXPANSION_MAX: usize = 255;
 
 /// A parsed row of `revisions`: either a whole `KeyValue`, or the stub of a large one.
-pub(in crate::store) struct Stored<'a> {
+pub(in crate::store) struct StoredRow<'a> {
     /// The fields of the `KeyValue`. For a stub, the value is empty.
-    pub(in crate::store) body: Body<'a>,
+    pub(in crate::store) body: KeyValueRef<'a>,
     bytes: &'a [u8],
     stub: Option<Stub>,
 }
@@ -52,20 +52,20 @@ impl SubAssign for SplitBytes {
     }
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredRow<'a> {
     /// Parses a whole row or a stub; `None` if the bytes are neither.
-    pub(in crate::store) fn parse(bytes: &'a [u8]) -> Option<Stored<'a>> {
+    pub(in crate::store) fn parse(bytes: &'a [u8]) -> Option<StoredRow<'a>> {
         if !is_stub(bytes) {
-            return Some(Stored { body: Body::parse(bytes)?, bytes, stub: None });
+            return Some(StoredRow { body: KeyValueRef::parse(bytes)?, bytes, stub: None });
         }
         let (stub, rest) = Stub::parse(bytes)?;
-        Some(Stored { body: Body::parse(rest)?, bytes, stub: Some(stub) })
+        Some(StoredRow { body: KeyValueRef::parse(rest)?, bytes, stub: Some(stub) })
     }
 
     /// Parses a row that this store has written.
-    pub(in crate::store) fn of(key: &[u8], row: &'a [u8]) -> (Version, Stored<'a>) {
+    pub(in crate::store) fn of(key: &[u8], row: &'a [u8]) -> (Version, StoredRow<'a>) {
         let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
-        (version, Stored::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}")))
+        (version, StoredRow::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}")))
     }
 
     /// Returns the length of the whole row.
@@ -99,7 +99,7 @@ impl<'a> Stored<'a> {
             packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
         })?;
         let row = unpack(packed).filter(|row| crc32c(row) == stub.crc)?;
-        let is_same = Body { value: &[], ..Body::parse(&row)? } == self.body;
+        let is_same = KeyValueRef { value: &[], ..KeyValueRef::parse(&row)? } == self.body;
         is_same.then_some(row)
     }
 }
@@ -125,8 +125,8 @@ pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
 /// Writes a row as a stub and a compressed value. Writes nothing and returns `None` if the row is
 /// too small to split, or is mostly its key.
 pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Option<SplitBytes> {
-    let len = u32::try_from(row.len()).ok().filter(|_| LARGE_BYTES <= row.len())?;
-    let body = Body::parse(row).filter(|body| body.key.len() < body.value.len())?;
+    let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
+    let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
     let packed_len = batch.put_with(VALUES, key, |out| {
         out.put_u32(len);
         pack(row, out);
@@ -150,7 +150,7 @@ pub(in crate::store) fn put_joined(
 ) -> Option<Bytes> {
     let (header, _) = Stub::parse(joined).filter(|(it, _)| u64::from(it.len) <= row_bytes_max)?;
     let (stub, packed) = joined.split_at(joined.len().checked_sub(header.packed_len as usize)?);
-    let row = Stored::parse(stub)?.unpack(Bytes::copy_from_slice(packed))?;
+    let row = StoredRow::parse(stub)?.unpack(Bytes::copy_from_slice(packed))?;
     batch.put(VALUES, key, packed);
     batch.put(REVISIONS, key, stub);
     Some(row)

@@ -1,5 +1,5 @@
-//! [`Cut`]: the revision, the leases and the users of a store at one entry, for the archive; and
-//! the snapshots that a member makes by itself.
+//! [`UnversionedState`]: the revision, the leases and the users of a store at one entry, for the
+//! archive; and the snapshots that a member makes by itself.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::export::{Buckets, Recipient, Rows};
+use super::export::{Buckets, Recipient, RowExporter};
 use crate::engine::{Family, Frozen, Visit, bolt};
 use crate::store::reader::Reader;
-use crate::store::schema::{LEASES, META, ROLE, USER, meta, number, pair};
+use crate::store::schema::{LEASES, META, ROLE, USER, decode_i64, decode_pair, meta};
 use kat_proto::kat::archive::{Accounts, Row};
 
 /// The bytes of rows that a snapshot reads between two checks for cancellation.
@@ -20,7 +20,7 @@ const CHECK_EVERY_BYTES: usize = 1 << 20;
 
 /// A store's revision, leases, users and roles at one entry: the state that has no history.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Cut {
+pub struct UnversionedState {
     /// The index of the last applied entry.
     pub index: u64,
     /// The revision of the keyspace.
@@ -35,12 +35,12 @@ pub struct Cut {
 /// The next attempt must not allow postponing, because the disk may stay nearly full.
 #[derive(Debug, thiserror::Error)]
 #[error("the disk of the store is nearly full, and deleted data is removed first")]
-pub struct Postponed;
+pub struct SnapshotPostponed;
 
-impl Postponed {
-    /// Returns whether `error` wraps a `Postponed`.
+impl SnapshotPostponed {
+    /// Returns whether `error` wraps a `SnapshotPostponed`.
     pub fn causes(error: &io::Error) -> bool {
-        matches!(error.get_ref(), Some(cause) if cause.is::<Postponed>())
+        matches!(error.get_ref(), Some(cause) if cause.is::<SnapshotPostponed>())
     }
 }
 
@@ -48,39 +48,40 @@ impl Reader {
     /// Returns the revision, leases and users at the engine's last entry, which readers may not see
     /// yet.
     #[doc(hidden)]
-    pub fn cut(&self) -> Cut {
+    pub fn cut(&self) -> UnversionedState {
         let shared = Arc::clone(&self.shared());
-        Rows(&*shared.engine.freeze()).cut()
+        RowExporter(&*shared.engine.freeze()).cut()
     }
 
-    /// Calls `take` with the current `Cut`, and with a function that writes the snapshot at that
-    /// entry, without a hash. That function fails once the reader's pace callback returns false.
+    /// Calls `take` with the current `UnversionedState`, and with a function that writes the
+    /// snapshot at that entry, without a hash. That function fails once the reader's pace callback
+    /// returns false.
     #[doc(hidden)]
-    pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(Cut, &mut WriteSnapshot<'_>)) {
+    pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>)) {
         self.scheduled_snapshot(false, take);
     }
 
     /// Works like `cut_and_snapshot`. With `may_postpone`, the snapshot may fail with
-    /// [`Postponed`].
+    /// [`SnapshotPostponed`].
     #[doc(hidden)]
     pub fn scheduled_snapshot(
         &self,
         may_postpone: bool,
-        take: &mut dyn FnMut(Cut, &mut WriteSnapshot<'_>),
+        take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>),
     ) {
         let shared = Arc::clone(&self.shared());
         let frozen = shared.engine.freeze();
         let check = || {
             if may_postpone && self.awaits_space() {
-                return Err(io::Error::other(Postponed));
+                return Err(io::Error::other(SnapshotPostponed));
             }
             if self.pace()() { Ok(()) } else { Err(io::Error::other("it was interrupted")) }
         };
         let (unchecked, failure) = Default::default();
-        let paced = Paced { frozen: &*frozen, check: &check, unchecked, failure };
-        take(Rows(&*frozen).cut(), &mut |sink| {
+        let paced = CancellableScan { frozen: &*frozen, check: &check, unchecked, failure };
+        take(RowExporter(&*frozen).cut(), &mut |sink| {
             let fill = |file: &mut bolt::Writer<'_>| {
-                let filled = Rows(&paced).fill(file, Recipient::Any);
+                let filled = RowExporter(&paced).fill(file, Recipient::Any);
                 paced.failure.take().map_or(filled, Err)
             };
             check().and_then(|()| bolt::write(fill, |_| sink)).map(drop)
@@ -92,7 +93,7 @@ impl Reader {
 pub type WriteSnapshot<'a> = dyn FnMut(&mut dyn Write) -> io::Result<()> + 'a;
 
 /// An engine snapshot whose scans call `check` regularly, and end early once it fails.
-struct Paced<'a> {
+struct CancellableScan<'a> {
     frozen: &'a dyn Frozen,
     check: &'a dyn Fn() -> io::Result<()>,
     /// The bytes read since the last check, over all scans: the scan of values is nested in
@@ -101,7 +102,7 @@ struct Paced<'a> {
     failure: RefCell<Option<io::Error>>,
 }
 
-impl Frozen for Paced<'_> {
+impl Frozen for CancellableScan<'_> {
     fn fail(&self, why: &str) -> ! {
         self.frozen.fail(why)
     }
@@ -125,14 +126,14 @@ impl Frozen for Paced<'_> {
     }
 }
 
-impl Rows<'_> {
-    fn cut(self) -> Cut {
-        let mut cut = Cut::default();
-        let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
+impl RowExporter<'_> {
+    fn cut(self) -> UnversionedState {
+        let mut cut = UnversionedState::default();
+        let place = self.0.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
         cut.index = place.map_or(0, |(index, _)| index.cast_unsigned());
         cut.revision = self.number(META, meta::REVISION).unwrap_or(1);
         let leases = self.each(LEASES, |key, row| {
-            cut.leases.extend(number(key).zip(pair(row).map(|(ttl, _)| ttl)));
+            cut.leases.extend(decode_i64(key).zip(decode_pair(row).map(|(ttl, _)| ttl)));
             Ok(())
         });
         let Accounts { auth, roles, users } = &mut cut.accounts;

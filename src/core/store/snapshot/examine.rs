@@ -8,15 +8,15 @@ use std::io::{Read, Seek};
 use super::import::{ImportAs, read_rows};
 use crate::engine::{Batch, Change, bolt};
 use crate::store::auth::{self, USER};
-use crate::store::body::Body;
+use crate::store::body::KeyValueRef;
 use crate::store::members::Genesis;
 use crate::store::outcome::ImportError;
-use crate::store::schema::{AUTH, REVISIONS, Version, number};
+use crate::store::schema::{AUTH, REVISIONS, Version, decode_i64};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
 /// A summary of a snapshot's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Examined {
+pub struct SnapshotContents {
     /// The revision of the keyspace.
     pub revision: i64,
     /// The number of versions of all keys, deletions included.
@@ -54,7 +54,7 @@ pub type VisitKey<'a> = dyn FnMut(KeyVersion<'_>) + 'a;
 pub fn examine_snapshot(
     file: impl Read + Seek,
     visit: &mut VisitKey<'_>,
-) -> Result<Examined, ImportError> {
+) -> Result<SnapshotContents, ImportError> {
     let (cluster, index, term) = (ClusterId(1), LogIndex(1), Term(1));
     let genesis = Genesis { cluster, members: Vec::new(), index, term };
     let import_as = ImportAs::NewCluster {
@@ -63,21 +63,21 @@ pub fn examine_snapshot(
         changes: Vec::new(),
         keeps_alarms: false,
     };
-    let auth_revision = auth::FIRST_REVISION;
-    let mut examined = Examined { auth_revision, ..Examined::default() };
+    let auth_revision = auth::FIRST_AUTH_REVISION;
+    let mut examined = SnapshotContents { auth_revision, ..SnapshotContents::default() };
     let mut write = |batch| examined.take(&batch, visit);
     let imported = read_rows(|take| bolt::read(file, take), &import_as, None, &mut write)?;
-    Ok(Examined { revision: imported.revision, versions: imported.versions, ..examined })
+    Ok(SnapshotContents { revision: imported.revision, versions: imported.versions, ..examined })
 }
 
-impl Examined {
+impl SnapshotContents {
     fn take(&mut self, batch: &Batch, visit: &mut VisitKey<'_>) {
         for (family, change) in batch.changes() {
             let Change::Put(key, row) = change else { continue };
             if family == REVISIONS {
                 let is_deletion = Version::parse(key).is_some_and(|version| version.deleted);
-                let Body { key, value, create_revision, version, lease, .. } =
-                    Body::parse(row).unwrap_or_default();
+                let KeyValueRef { key, value, create_revision, version, lease, .. } =
+                    KeyValueRef::parse(row).unwrap_or_default();
                 // A restore leaves an empty row where it has raised the revision.
                 if !key.is_empty() {
                     let version = if is_deletion { 0 } else { version.max(1) };
@@ -90,10 +90,10 @@ impl Examined {
     }
 
     fn take_account(&mut self, key: &[u8], row: &[u8]) {
-        if key == auth::ON {
+        if key == auth::AUTH_ENABLED_KEY {
             self.is_auth_on = true;
-        } else if key == auth::REVISION {
-            self.auth_revision = number(row).map_or(self.auth_revision, i64::cast_unsigned);
+        } else if key == auth::AUTH_REVISION_KEY {
+            self.auth_revision = decode_i64(row).map_or(self.auth_revision, i64::cast_unsigned);
         } else if let Some(name) = key.strip_prefix(USER.as_bytes()) {
             self.users.push(String::from_utf8_lossy(name).into_owned());
         }

@@ -46,19 +46,22 @@ use crate::store::alarm::Alarms;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::members::Members;
 use crate::store::rows::reading::WholeRows;
-use crate::store::rows::stored::Stored;
+use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{
     ALARMS, AUTH, FIRST_FORMAT, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT,
-    SPLIT_STREAM_FORMAT, Version, format_number, meta, number, pair, revision_start,
+    SPLIT_STREAM_FORMAT, Version, decode_i64, decode_pair, format_number, meta, revision_start,
 };
 use crate::store::stock::names;
-use crate::store::view::Shared;
+use crate::store::view::SharedStore;
 use kat_proto::etcdserverpb as pb;
 
 /// Writes a snapshot. `begin` gets its size in bytes and its revision, and returns the sink.
-pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64, i64) -> W) -> io::Result<W> {
+pub(crate) fn write<W: Write>(
+    shared: &SharedStore,
+    begin: impl FnOnce(u64, i64) -> W,
+) -> io::Result<W> {
     let frozen = shared.engine.freeze();
-    let rows = Rows(&*frozen);
+    let rows = RowExporter(&*frozen);
     let revision = rows.number(META, meta::REVISION).expect("every store has a revision");
     bolt::write(|file| rows.fill(file, Recipient::Any), |bytes| begin(bytes, revision))
 }
@@ -113,9 +116,9 @@ impl Buckets for Writer<'_> {
 
 /// An exporter that converts the rows of an engine snapshot to etcd's buckets.
 #[derive(Clone, Copy)]
-pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
+pub(crate) struct RowExporter<'a>(pub(crate) &'a dyn Frozen);
 
-impl Rows<'_> {
+impl RowExporter<'_> {
     /// Writes all buckets, in ascending order of their names.
     pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
         let mut members = self.members()?;
@@ -162,7 +165,7 @@ impl Rows<'_> {
     }
 
     pub(super) fn number(self, family: Family, name: &[u8]) -> Option<i64> {
-        self.0.get(family, name).and_then(|row| number(&row))
+        self.0.get(family, name).and_then(|row| decode_i64(&row))
     }
 
     pub(in crate::store) fn members(self) -> io::Result<Members> {
@@ -203,11 +206,11 @@ impl Rows<'_> {
     }
 
     pub(super) fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
-        if self.0.get(AUTH, auth::ON).is_some() {
+        if self.0.get(AUTH, auth::AUTH_ENABLED_KEY).is_some() {
             file.put(b"authEnabled", &[1])?;
         }
-        let revision = self.number(AUTH, auth::REVISION);
-        let revision = revision.map_or(auth::FIRST_REVISION, i64::cast_unsigned);
+        let revision = self.number(AUTH, auth::AUTH_REVISION_KEY);
+        let revision = revision.map_or(auth::FIRST_AUTH_REVISION, i64::cast_unsigned);
         file.put(b"authRevision", &revision.to_be_bytes())
     }
 
@@ -233,7 +236,7 @@ impl Rows<'_> {
         let Some(compacted) = self.number(META, meta::SCHEDULED) else { return last };
         let (from, end) = (revision_start(compacted), revision_start(compacted + 1));
         self.0.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
-            let (version, Stored { body, .. }) = Stored::of(key, row);
+            let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
             if !version.deleted || last.contains_key(body.key) {
                 last.insert(body.key.to_vec(), version);
             }
@@ -251,7 +254,7 @@ impl Rows<'_> {
         let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
         let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
         let mut put = |key: &[u8], row: &[u8]| {
-            let (version, stored) = Stored::of(key, row);
+            let (version, stored) = StoredRow::of(key, row);
             if last.get(stored.body.key).is_some_and(|it| version < *it) {
                 return ControlFlow::Continue(());
             }
@@ -280,7 +283,7 @@ impl Rows<'_> {
 
     fn leases(self, file: &mut impl Buckets) -> io::Result<()> {
         self.each(LEASES, |key, row| {
-            let (Some(id), Some((ttl, remaining_ttl))) = (number(key), pair(row)) else {
+            let (Some(id), Some((ttl, remaining_ttl))) = (decode_i64(key), decode_pair(row)) else {
                 panic!("bad row of a lease: {key:?}");
             };
             // A negative number is a checkpoint, which only counts in this cluster's next term.
@@ -298,7 +301,7 @@ impl Rows<'_> {
         let version = members.version().and_then(|version| release(version.as_bytes()));
         let reads_term =
             recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, 5));
-        let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
+        let place = self.0.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
         if reads_term {
             file.put(b"confState", &json(&ConfState::of(members)))?;
@@ -494,7 +497,7 @@ mod tests {
         engine.write(batch);
         let frozen = engine.freeze();
         let fill = |file: &mut Writer<'_>| {
-            let rows = Rows(&*frozen);
+            let rows = RowExporter(&*frozen);
             file.bucket(b"auth", |file| rows.auth(file))?;
             file.bucket(b"authRoles", |file| rows.accounts(ROLE, file))?;
             file.bucket(b"authUsers", |file| rows.accounts(USER, file))
@@ -520,7 +523,7 @@ mod tests {
         }
         engine.write(batch);
         let frozen = engine.freeze();
-        let file = bolt::write(|file| Rows(&*frozen).alarms(file), |_| Vec::new()).unwrap();
+        let file = bolt::write(|file| RowExporter(&*frozen).alarms(file), |_| Vec::new()).unwrap();
         let keys = [8, 7, 16, 1, 8, 7, 16, 2];
         assert!(file.windows(keys.len()).any(|bytes| bytes == keys));
     }

@@ -23,22 +23,23 @@ use prost::Message as _;
 
 use super::export::{self, ConfState, Downgrade, Lease, parse_revision, release};
 use super::stream;
-use crate::engine::bolt::{self, Item, bad};
+use crate::engine::bolt::{self, Item, malformed_error};
 use crate::engine::{Batch, Engine, Family};
 use crate::store::alarm;
 use crate::store::apply::Store;
 use crate::store::auth::{self, ROLE, USER};
-use crate::store::body::Body;
+use crate::store::body::KeyValueRef;
 use crate::store::lease::TTL_MAX;
 use crate::store::members::{self, Genesis};
-use crate::store::open::{self, FIRST_REVISION, NEVER};
-use crate::store::outcome::{Damaged, ImportError, Membership};
+use crate::store::open::{self, FIRST_REVISION, NEVER_COMPACTED};
+use crate::store::outcome::{ImportError, Membership, StoreDamage};
 use crate::store::rows::stored::{is_stub, put_joined, split};
 use crate::store::schema::{
     ALL_CONVERTED, AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, SPLIT_FORMAT,
-    SPLIT_STREAM_FORMAT, Version, format_number, is_origin, meta, number, pair_row,
+    SPLIT_STREAM_FORMAT, Version, decode_i64, encode_pair, format_number, is_older_etcd_version,
+    meta,
 };
-use crate::store::stock::{Roster, Source, names};
+use crate::store::stock::{Roster, TakeoverPosition, names};
 use kat_proto::etcdserverpb::{AlarmMember, Member};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::mvccpb::KeyValue;
@@ -51,7 +52,7 @@ pub(crate) const MEMBERS_MAX: usize = 1000;
 /// overflow.
 const COUNT_MAX: i64 = i64::MAX / 2;
 /// The newest etcd release, as major and minor version, whose database can be imported.
-const NEWEST: (u32, u32) = (3, 7);
+const NEWEST_ETCD_RELEASE: (u32, u32) = (3, 7);
 
 /// Whether an imported snapshot continues its cluster, or starts a new cluster.
 #[derive(Clone, Debug)]
@@ -78,7 +79,7 @@ pub enum ImportAs {
 
 /// A summary of the store that an import has written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Imported {
+pub struct ImportSummary {
     /// The index of the last entry that the store has applied.
     pub index: LogIndex,
     /// The term of the last applied entry.
@@ -102,7 +103,7 @@ impl Store {
         engine: &dyn Engine,
         file: impl Read + Seek,
         import_as: &ImportAs,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<ImportSummary, ImportError> {
         import(engine, |take| bolt::read(file, take), import_as)
     }
 
@@ -115,21 +116,21 @@ impl Store {
         engine: &dyn Engine,
         source: impl Read,
         cluster: ClusterId,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<ImportSummary, ImportError> {
         import(engine, |take| stream::read(source, take), &ImportAs::Member(cluster))
     }
 }
 
 /// A callback that gets the buckets and rows of a snapshot, in order.
-type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
+type VisitItem<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 
 fn import(
     engine: &dyn Engine,
-    read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
+    read: impl FnOnce(&mut VisitItem<'_>) -> io::Result<()>,
     import_as: &ImportAs,
-) -> Result<Imported, ImportError> {
+) -> Result<ImportSummary, ImportError> {
     if !is_empty(engine) {
-        return Err(Damaged("a snapshot is imported into an empty folder only".into()).into());
+        return Err(StoreDamage("a snapshot is imported into an empty folder only".into()).into());
     }
     let imported = read_rows(read, import_as, None, &mut |batch| engine.write(batch))?;
     engine.flush();
@@ -138,12 +139,12 @@ fn import(
 
 /// Reads and validates a snapshot, and passes the store's rows to `write` in batches.
 pub(crate) fn read_rows(
-    read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
+    read: impl FnOnce(&mut VisitItem<'_>) -> io::Result<()>,
     import_as: &ImportAs,
-    source: Option<&Source>,
+    source: Option<&TakeoverPosition>,
     write: &mut dyn FnMut(Batch),
-) -> Result<Imported, ImportError> {
-    let mut rows = Rows::new(import_as, source);
+) -> Result<ImportSummary, ImportError> {
+    let mut rows = RowImporter::new(import_as, source);
     let read = read(&mut |item| {
         rows.take(item)?;
         if rows.batch.bytes() >= BATCH_BYTES {
@@ -163,15 +164,15 @@ pub(crate) fn read_rows(
 /// come from `source`, because the member's log is more reliable than its database.
 pub(crate) fn read_member(
     file: impl Read + Seek,
-    source: &Source,
+    source: &TakeoverPosition,
     write: &mut dyn FnMut(Batch),
-) -> Result<Imported, ImportError> {
+) -> Result<ImportSummary, ImportError> {
     read_rows(|take| bolt::read(file, take), &ImportAs::Member(source.cluster), Some(source), write)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-pub(super) fn damaged(why: io::Error) -> Damaged {
-    Damaged(format!("bad snapshot: {why}"))
+pub(super) fn damaged(why: io::Error) -> StoreDamage {
+    StoreDamage(format!("bad snapshot: {why}"))
 }
 
 fn is_empty(engine: &dyn Engine) -> bool {
@@ -186,27 +187,27 @@ fn is_empty(engine: &dyn Engine) -> bool {
 }
 
 /// A function that imports one row of a bucket, or returns `None` if the row is invalid.
-type TakeRow = fn(&mut Rows, &[u8], &[u8]) -> Option<()>;
+type TakeRow = fn(&mut RowImporter, &[u8], &[u8]) -> Option<()>;
 
 const BUCKETS: &[(&str, TakeRow)] = &[
-    ("alarm", Rows::alarm),
-    ("auth", Rows::auth),
-    ("authRoles", Rows::role),
-    ("authUsers", Rows::user),
-    ("cluster", Rows::cluster),
-    ("key", Rows::key),
-    ("lease", Rows::lease),
-    ("members", Rows::member),
-    ("members_removed", Rows::removed),
-    ("meta", Rows::meta),
+    ("alarm", RowImporter::alarm),
+    ("auth", RowImporter::auth),
+    ("authRoles", RowImporter::role),
+    ("authUsers", RowImporter::user),
+    ("cluster", RowImporter::cluster),
+    ("key", RowImporter::key),
+    ("lease", RowImporter::lease),
+    ("members", RowImporter::member),
+    ("members_removed", RowImporter::removed),
+    ("meta", RowImporter::meta),
 ];
 
 /// The buckets that every etcd database has. A file without them is refused.
-const REQUIRED: [&str; 2] = ["key", "meta"];
+const REQUIRED_BUCKETS: [&str; 2] = ["key", "meta"];
 
 /// The state of an import: the current batch of rows, and the metadata to write at the end.
 #[derive(Default)]
-struct Rows {
+struct RowImporter {
     batch: Batch,
     /// Whether the store keeps the snapshot's member list.
     keeps_members: bool,
@@ -235,31 +236,31 @@ struct Rows {
     writer: String,
 }
 
-impl Rows {
-    fn new(import_as: &ImportAs, source: Option<&Source>) -> Rows {
+impl RowImporter {
+    fn new(import_as: &ImportAs, source: Option<&TakeoverPosition>) -> RowImporter {
         let keeps_alarms = match import_as {
             ImportAs::Member(_) => true,
             ImportAs::NewCluster { keeps_alarms, .. } => *keeps_alarms,
         };
         let keeps_members = matches!(import_as, ImportAs::Member(_));
-        Rows {
+        RowImporter {
             keeps_members,
             keeps_removed: keeps_members && source.is_none_or(|source| source.roster.is_none()),
             keeps_alarms,
-            missing: REQUIRED.to_vec(),
+            missing: REQUIRED_BUCKETS.to_vec(),
             revision: FIRST_REVISION,
-            scheduled: NEVER,
-            finished: NEVER,
-            release: NEWEST,
+            scheduled: NEVER_COMPACTED,
+            finished: NEVER_COMPACTED,
+            release: NEWEST_ETCD_RELEASE,
             format: FIRST_FORMAT,
-            ..Rows::default()
+            ..RowImporter::default()
         }
     }
 
     fn take(&mut self, item: Item<'_>) -> io::Result<()> {
         match (item, self.bucket) {
             (Item::Bucket(_), Some((name, _))) => {
-                return Err(bad(format!("there is a bucket in the bucket {name}")));
+                return Err(malformed_error(format!("there is a bucket in the bucket {name}")));
             }
             (Item::Bucket(name), None) => {
                 self.depth += 1;
@@ -270,7 +271,8 @@ impl Rows {
             }
             (Item::Row(key, row), Some((name, take))) => {
                 let key_shown = || key[..key.len().min(32)].escape_ascii();
-                let bad = || bad(format!("bad row \"{}\" in the bucket {name}", key_shown()));
+                let bad =
+                    || malformed_error(format!("bad row \"{}\" in the bucket {name}", key_shown()));
                 take(self, key, row).ok_or_else(bad)?;
             }
             (Item::Row(..), None) => {}
@@ -296,7 +298,7 @@ impl Rows {
             true => Some(put_joined(&key, row, stream::FRAME_BYTES_MAX, batch)?),
             false => None,
         };
-        let body = Body::parse(whole.as_deref().unwrap_or(row))?;
+        let body = KeyValueRef::parse(whole.as_deref().unwrap_or(row))?;
         let counts = [version.main, body.create_revision, body.mod_revision, body.version];
         if !counts.iter().all(|count| (0..COUNT_MAX).contains(count)) {
             return None;
@@ -318,7 +320,7 @@ impl Rows {
         // A lease's checkpoint holds its remaining TTL. In a new cluster, each lease starts again
         // with its whole TTL.
         let remaining = if self.keeps_members { remaining_ttl.clamp(0, ttl) } else { 0 };
-        self.batch.put(LEASES, key, &pair_row(ttl, remaining));
+        self.batch.put(LEASES, key, &encode_pair(ttl, remaining));
         Some(())
     }
 
@@ -332,10 +334,10 @@ impl Rows {
 
     fn auth(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         match key {
-            b"authEnabled" if *row == [1] => self.batch.put(AUTH, auth::ON, &[1]),
+            b"authEnabled" if *row == [1] => self.batch.put(AUTH, auth::AUTH_ENABLED_KEY, &[1]),
             // The store has this row from the first change on.
-            b"authRevision" if count(row)?.cast_unsigned() > auth::FIRST_REVISION => {
-                self.batch.put(AUTH, auth::REVISION, row);
+            b"authRevision" if count(row)?.cast_unsigned() > auth::FIRST_AUTH_REVISION => {
+                self.batch.put(AUTH, auth::AUTH_REVISION_KEY, row);
             }
             _ => {}
         }
@@ -363,7 +365,7 @@ impl Rows {
                 self.batch.put(META, meta::VERSION, row);
                 row.clone_into(&mut self.cluster_version);
             }
-            b"origin" if is_origin(row) => self.batch.put(META, meta::ORIGIN, row),
+            b"origin" if is_older_etcd_version(row) => self.batch.put(META, meta::ORIGIN, row),
             b"katFormat" => self.format = format_number(row)?,
             b"katWriter" => {
                 // An error message shows this text to the operator, so it must be printable.
@@ -426,44 +428,47 @@ impl Rows {
     fn finish(
         mut self,
         import_as: &ImportAs,
-        source: Option<&Source>,
-    ) -> io::Result<(Batch, Imported)> {
+        source: Option<&TakeoverPosition>,
+    ) -> io::Result<(Batch, ImportSummary)> {
         if let Some(name) = self.missing.first() {
-            return Err(bad(format!("it is not etcd's: it has no bucket {name}")));
+            return Err(malformed_error(format!("it is not etcd's: it has no bucket {name}")));
         }
         let (major, minor) = self.release;
-        if self.release > NEWEST {
-            return Err(bad(format!("etcd {major}.{minor} wrote it, and that version is too new")));
+        if self.release > NEWEST_ETCD_RELEASE {
+            return Err(malformed_error(format!(
+                "etcd {major}.{minor} wrote it, and that version is too new"
+            )));
         }
         // The newest version may be a deletion that a compaction has removed.
         let compacted = self.scheduled.max(self.finished);
         self.revision = self.revision.max(compacted);
         self.scheduled = compacted;
         let genesis = match import_as {
-            ImportAs::Member(cluster) => self.place(*cluster, source)?,
+            ImportAs::Member(cluster) => self.member_genesis(*cluster, source)?,
             ImportAs::NewCluster { genesis, revisions_skipped, changes, .. } => {
                 if *revisions_skipped > 0 {
-                    self.skip(*revisions_skipped, changes)?;
+                    self.bump_revision(*revisions_skipped, changes)?;
                 }
                 genesis.clone()
             }
         };
         for (name, revision) in [(meta::SCHEDULED, self.scheduled), (meta::FINISHED, self.finished)]
         {
-            if revision != NEVER {
+            if revision != NEVER_COMPACTED {
                 self.batch.put(META, name, &revision.to_be_bytes());
             }
         }
         // Between members of kat, an older version is that of a downgrade.
-        if (source.is_some() || !self.keeps_members) && is_origin(&self.cluster_version) {
+        if (source.is_some() || !self.keeps_members) && is_older_etcd_version(&self.cluster_version)
+        {
             self.batch.put(META, meta::ORIGIN, &self.cluster_version);
         }
-        open::begin(&genesis, self.revision, &mut self.batch);
+        open::write_initial_rows(&genesis, self.revision, &mut self.batch);
         self.batch.put(META, meta::FORMAT, &self.format.to_be_bytes());
         if self.splits() {
             self.batch.put(META, meta::CONVERTED, ALL_CONVERTED);
         }
-        let imported = Imported {
+        let imported = ImportSummary {
             index: genesis.index,
             term: genesis.term,
             membership: members::membership(genesis.members.iter()),
@@ -474,12 +479,16 @@ impl Rows {
     }
 
     /// Returns the members and the raft position with which the imported store continues.
-    fn place(&mut self, cluster: ClusterId, source: Option<&Source>) -> io::Result<Genesis> {
+    fn member_genesis(
+        &mut self,
+        cluster: ClusterId,
+        source: Option<&TakeoverPosition>,
+    ) -> io::Result<Genesis> {
         let own = (LogIndex(self.index.cast_unsigned()), Term(self.term.cast_unsigned()));
         let (index, term) = source.map_or(own, |source| source.position);
         let is_missing = source.is_none() && (index.0 == 0 || term.0 == 0);
         if is_missing || index.0.max(term.0) >= COUNT_MAX.cast_unsigned() {
-            return Err(bad("it has no valid raft index and term"));
+            return Err(malformed_error("it has no valid raft index and term"));
         }
         let mut members: Vec<_> = std::mem::take(&mut self.members).into_values().collect();
         if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
@@ -501,10 +510,10 @@ impl Rows {
 
     /// Raises the revision by `revisions`, compacts there, and writes `changes` at the new
     /// revision.
-    fn skip(&mut self, revisions: u64, changes: &[KeyValue]) -> io::Result<()> {
+    fn bump_revision(&mut self, revisions: u64, changes: &[KeyValue]) -> io::Result<()> {
         let raised = i64::try_from(revisions).ok().and_then(|more| self.revision.checked_add(more));
         let raised = raised.filter(|revision| *revision < COUNT_MAX);
-        let main = raised.ok_or_else(|| bad("the raised revision is too large"))?;
+        let main = raised.ok_or_else(|| malformed_error("the raised revision is too large"))?;
         if changes.is_empty() {
             self.raise(Version { main, sub: 0, deleted: false }, &[]);
         }
@@ -532,7 +541,7 @@ impl Rows {
 
 /// Decodes a row that is a non-negative number below `COUNT_MAX`.
 fn count(row: &[u8]) -> Option<i64> {
-    number(row).filter(|count| (0..COUNT_MAX).contains(count))
+    decode_i64(row).filter(|count| (0..COUNT_MAX).contains(count))
 }
 
 /// Parses a nonzero member ID in hexadecimal.

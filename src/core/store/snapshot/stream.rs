@@ -27,9 +27,9 @@ use std::io::{self, Read, Write};
 
 use crc32c::crc32c_append;
 
-use super::export::{Buckets, Recipient, Rows};
-use crate::engine::bolt::{Item, bad};
-use crate::store::view::Shared;
+use super::export::{Buckets, Recipient, RowExporter};
+use crate::engine::bolt::{Item, malformed_error};
+use crate::store::view::SharedStore;
 
 /// The beginning of a stream, with the version of its format.
 const MAGIC: [u8; 8] = *b"katrows1";
@@ -44,9 +44,9 @@ const END: u8 = b'e';
 pub(super) const FRAME_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes a snapshot of the store as a stream. Writes to the store continue meanwhile.
-pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn write(shared: &SharedStore, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
-    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer, Recipient::Member))
+    Writer::stream(sink, |writer| RowExporter(&*frozen).fill(writer, Recipient::Member))
 }
 
 /// An encoder of a snapshot stream's frames, with their running checksum.
@@ -103,7 +103,7 @@ pub(crate) fn read(
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     if read_array(&mut source)? != MAGIC {
-        return Err(bad("it is not a stream of rows"));
+        return Err(malformed_error("it is not a stream of rows"));
     }
     let (mut bucket, mut last) = (Vec::new(), Vec::new());
     let (mut frame, mut checksum) = (Vec::new(), 0);
@@ -123,15 +123,15 @@ pub(crate) fn read(
                 last.clear();
                 take(Item::Bucket(key))?;
             }
-            ROW | BUCKET => return Err(bad("its rows are out of order")),
+            ROW | BUCKET => return Err(malformed_error("its rows are out of order")),
             END if key.is_empty() && *value == before.to_be_bytes() => break,
-            END => return Err(bad("its content does not match its checksum")),
-            _ => return Err(bad("it has a frame of an unknown kind")),
+            END => return Err(malformed_error("its content does not match its checksum")),
+            _ => return Err(malformed_error("it has a frame of an unknown kind")),
         }
     }
     match source.read(&mut [0])? {
         0 => Ok(()),
-        _ => Err(bad("it has trailing data")),
+        _ => Err(malformed_error("it has trailing data")),
     }
 }
 
@@ -146,7 +146,7 @@ fn read_frame<'a>(
     let key_bytes = u32::from_be_bytes([a, b, c, d]);
     let bytes = u64::from(key_bytes) + u64::from(u32::from_be_bytes(value_bytes));
     if bytes > FRAME_BYTES_MAX {
-        return Err(bad("a row is too long"));
+        return Err(malformed_error("a row is too long"));
     }
     frame.clear();
     if (source.take(bytes).read_to_end(frame)? as u64) < bytes {
@@ -166,7 +166,7 @@ fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
 }
 
 fn ends_early() -> io::Error {
-    bad("it ends early")
+    malformed_error("it ends early")
 }
 
 #[cfg(test)]

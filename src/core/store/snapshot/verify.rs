@@ -5,8 +5,8 @@ use std::io::{Read, Seek, SeekFrom};
 use sha2::{Digest as _, Sha256};
 
 use super::import::damaged;
-use crate::engine::bolt::bad;
-use crate::store::outcome::Damaged;
+use crate::engine::bolt::malformed_error;
+use crate::store::outcome::StoreDamage;
 
 /// A database file's size is a multiple of this. Only a remainder of 32 bytes shows an appended
 /// hash.
@@ -19,7 +19,7 @@ const HASH_BYTES: u64 = 32;
 ///
 /// # Errors
 /// A file that cannot be read, or does not match.
-pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, Damaged> {
+pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> {
     let mut hashes = || {
         let bytes = file.seek(SeekFrom::End(0))?;
         if bytes % SECTOR_BYTES != HASH_BYTES {
@@ -41,6 +41,6 @@ pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, Damaged> {
     match hashes().map_err(damaged)? {
         None => Ok(false),
         Some((hash, expected)) if hash == expected => Ok(true),
-        Some(_) => Err(damaged(bad("its content does not match its hash"))),
+        Some(_) => Err(damaged(malformed_error("its content does not match its hash"))),
     }
 }

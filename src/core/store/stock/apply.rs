@@ -10,17 +10,17 @@ use bytes::Bytes;
 
 use super::decode::{Command, Content, read, skip_ranges};
 use super::names;
-use super::releases::{self, Change, Release, Rules};
+use super::releases::{self, Release, ReleaseChange, Rules};
 use crate::engine::Batch;
 use crate::store::apply::Store;
-use crate::store::command::{AccountChange, Caller, Reply, Request, operation};
+use crate::store::command::{AccountChange, Caller, Reply, Request, operation_name};
 use crate::store::members::Members;
-use crate::store::outcome::Answer;
+use crate::store::outcome::CommandOutcome;
 use crate::store::rejection::Rejection;
 use crate::store::schema::{META, meta};
 use crate::store::txn::all_hold;
 use crate::store::view::State;
-use crate::store::work::Work;
+use crate::store::work::PendingEntry;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{RequestOp, TxnRequest};
 use kat_proto::ids::{LogIndex, MemberId, ProposalId};
@@ -45,13 +45,15 @@ impl Default for Limits {
 
 impl Limits {
     /// Writes the minimum TTL or the learner limit into a request that needs it.
-    pub(super) fn settle(self, members: &Members, request: &mut Request) {
+    pub(super) fn apply_to(self, members: &Members, request: &mut Request) {
         self.settle_by(Rules::of_cluster(members.version(), None), request);
     }
 
     fn settle_by(self, rules: Rules, request: &mut Request) {
         match request {
-            Request::MemberAdd(add) if !rules.has(Change::MaxLearners) => add.learners_max = 1,
+            Request::MemberAdd(add) if !rules.has(ReleaseChange::MaxLearners) => {
+                add.learners_max = 1;
+            }
             Request::LeaseGrant(grant) => grant.ttl = grant.ttl.max(self.ttl_min),
             Request::MemberAdd(add) => add.learners_max = self.learners_max,
             _ => {}
@@ -77,7 +79,12 @@ impl Store {
     ///
     /// # Panics
     /// The entry cannot be read: the other members have applied it, so it cannot be skipped.
-    pub(in crate::store) fn apply_etcd(&mut self, index: LogIndex, data: &Bytes, work: &mut Work) {
+    pub(in crate::store) fn apply_etcd(
+        &mut self,
+        index: LogIndex,
+        data: &Bytes,
+        work: &mut PendingEntry,
+    ) {
         let content = read(data).unwrap_or_else(|why| {
             panic!(
                 "cannot read entry {index}, which stock etcd has written: {why}. Give this member \
@@ -86,10 +93,10 @@ impl Store {
         });
         let (id, operation, outcome) = match content {
             Content::Command(command) => {
-                (command.id, operation(&command.request), self.command(index, *command, work))
+                (command.id, operation_name(&command.request), self.command(index, *command, work))
             }
             Content::Release(id, release) => {
-                self.follow(release, &mut work.batch);
+                self.set_stock_release(release, &mut work.batch);
                 (id, "unknown", Ok(Reply::Done))
             }
             Content::V2Write { .. } => {
@@ -99,12 +106,12 @@ impl Store {
             Content::Nothing => return,
         };
         let id = ProposalId { member: MemberId(0), boot: 0, count: id };
-        work.applied.answers.push(Answer { id, operation, outcome });
+        work.applied.answers.push(CommandOutcome { id, operation, outcome });
     }
 
     /// Applies etcd's entries by the rules of `release` from now on, unless the migration is
     /// finished.
-    pub(in crate::store) fn follow(&self, release: Option<Release>, batch: &mut Batch) {
+    pub(in crate::store) fn set_stock_release(&self, release: Option<Release>, batch: &mut Batch) {
         let mut state = self.shared.state.write();
         let release = release.filter(|_| state.members.is_compatible);
         if std::mem::replace(&mut state.stock, release) != release {
@@ -116,7 +123,7 @@ impl Store {
         &mut self,
         index: LogIndex,
         command: Command,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let Command { caller, mut request, nested, wants_ranges, .. } = command;
         let rules = self.shared.state.read().rules();
@@ -129,7 +136,7 @@ impl Store {
             if !wants_ranges {
                 skip_ranges(txn);
             }
-            if splits_on_ranges(rules, txn) {
+            if may_diverge_on_ranges(rules, txn) {
                 return self.txn_with_ranges(rules, &caller, txn, work);
             }
         }
@@ -146,7 +153,7 @@ impl Store {
         rules: Rules,
         caller: &Caller,
         txn: &mut TxnRequest,
-        work: &mut Work,
+        work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let mut attempt = |txn: &TxnRequest| {
             self.shared.state.read().gate(rules).admit_txn(caller, txn)?;
@@ -191,8 +198,9 @@ impl Store {
 
 /// Returns whether stock members may disagree on a txn. Up to 3.6, only the member that received
 /// the request checks the txn's top-level ranges.
-pub(super) fn splits_on_ranges(rules: Rules, txn: &TxnRequest) -> bool {
-    !rules.has(Change::RangesEverywhere) && txn.success.iter().chain(&txn.failure).any(is_range)
+pub(super) fn may_diverge_on_ranges(rules: Rules, txn: &TxnRequest) -> bool {
+    !rules.has(ReleaseChange::RangesEverywhere)
+        && txn.success.iter().chain(&txn.failure).any(is_range)
 }
 
 /// Removes the ranges at the top level of a txn.

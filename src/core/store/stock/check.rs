@@ -5,15 +5,15 @@
 
 use std::sync::atomic::Ordering;
 
-use super::apply::splits_on_ranges;
+use super::apply::may_diverge_on_ranges;
 use super::names;
-use super::releases::{Change, Release, Rules};
+use super::releases::{Release, ReleaseChange, Rules};
 use crate::store::account_size::NAME_BYTES_MAX;
 use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
-use crate::store::txn::Decided;
+use crate::store::txn::EvaluatedTxn;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{AlarmType, RequestOp};
@@ -57,7 +57,7 @@ impl Reader {
         match request {
             Request::Alarm(alarm)
                 if AlarmAction::try_from(alarm.action).is_err()
-                    || !rules.has(Change::UnknownAlarms)
+                    || !rules.has(ReleaseChange::UnknownAlarms)
                         && AlarmType::try_from(alarm.alarm).is_err() =>
             {
                 Err(Rejection::Malformed)
@@ -69,11 +69,11 @@ impl Reader {
                 check_kept(&txn.success, &mut Vec::new())?;
                 check_kept(&txn.failure, &mut Vec::new())?;
                 let has_revisions = txn.success.iter().chain(&txn.failure).any(names_revision);
-                if !has_revisions || !splits_on_ranges(rules, txn) {
+                if !has_revisions || !may_diverge_on_ranges(rules, txn) {
                     return Ok(());
                 }
                 let view = self.view(0)?;
-                Decided::new(view.source(), txn)?.check(view.source(), view.published)
+                EvaluatedTxn::new(view.source(), txn)?.check(view.source(), view.published)
             }
             _ => Ok(()),
         }

@@ -7,22 +7,22 @@ use prost::Message as _;
 
 use super::decode::{Command, decode};
 use super::roster::Roster;
-use super::votes::Votes;
+use super::votes::RaftConfiguration;
 use crate::engine::bolt;
 use crate::engine::{Batch, Engine, Frozen};
 use crate::store::command::{AccountChange, Request};
 use crate::store::outcome::{ImportError, Membership};
 use crate::store::reader::Reader;
-use crate::store::schema::{META, MIGRATED_FORMAT, meta, number, pair};
-use crate::store::snapshot::export::{self as file, Downgrade, Recipient, Rows, release};
-use crate::store::snapshot::import::{self as rows, Imported, MEMBERS_MAX};
+use crate::store::schema::{META, MIGRATED_FORMAT, decode_i64, decode_pair, meta};
+use crate::store::snapshot::export::{self as file, Downgrade, Recipient, RowExporter, release};
+use crate::store::snapshot::import::{self as rows, ImportSummary, MEMBERS_MAX};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, Member};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
 /// The metadata of an etcd database: everything except its keys, leases, users and roles.
 #[derive(Debug, Default)]
-pub struct Facts {
+pub struct EtcdMetadata {
     /// The index of the last applied entry. etcd 3.4 does not record the entry's term.
     pub index: LogIndex,
     pub term: Term,
@@ -31,13 +31,13 @@ pub struct Facts {
     pub cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
     /// Raft's configuration after the last change, from 3.5 on. A restore leaves the old one.
-    pub(crate) votes: Option<Votes>,
+    pub(crate) votes: Option<RaftConfiguration>,
     pub is_auth_on: bool,
     pub alarms: Vec<AlarmMember>,
     pub is_downgrading: bool,
 }
 
-impl Facts {
+impl EtcdMetadata {
     /// Returns whether the database's member list may be outdated, so that the v2 store's list is
     /// needed.
     pub fn needs_roster(&self) -> bool {
@@ -84,7 +84,7 @@ impl Facts {
 
     /// Records the metadata in one row. An invalid row is ignored here, and reported by the import.
     fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
-        let count = || number(row).unwrap_or_default().cast_unsigned();
+        let count = || decode_i64(row).unwrap_or_default().cast_unsigned();
         match (bucket, key) {
             (b"alarm", _) if self.alarms.len() < MEMBERS_MAX => {
                 self.alarms.extend(AlarmMember::decode(key));
@@ -103,7 +103,8 @@ impl Facts {
             (b"meta", b"consistent_index") => self.index = LogIndex(count()),
             (b"meta", b"confState") => {
                 let raft = serde_json::from_slice::<file::ConfState>(row).ok();
-                self.votes = raft.and_then(|raft| Votes::new(&raft.voters, &raft.learners));
+                self.votes =
+                    raft.and_then(|raft| RaftConfiguration::new(&raft.voters, &raft.learners));
             }
             (b"meta", b"term") => self.term = Term(count()),
             (b"meta", b"storageVersion") => self.storage = release(row),
@@ -113,8 +114,8 @@ impl Facts {
 }
 
 /// Reads the metadata of an etcd database, in a time that does not depend on its size.
-pub fn inspect(database: impl Read + Seek) -> io::Result<Facts> {
-    let mut facts = Facts::default();
+pub fn inspect(database: impl Read + Seek) -> io::Result<EtcdMetadata> {
+    let mut facts = EtcdMetadata::default();
     bolt::each_row(database, &[b"key", b"lease"], |bucket, key, row| {
         facts.take(bucket, key, row);
         Ok(())
@@ -124,21 +125,21 @@ pub fn inspect(database: impl Read + Seek) -> io::Result<Facts> {
 
 /// The cluster ID, raft position and members that an import takes from etcd's log, not its
 /// database.
-pub struct Source {
+pub struct TakeoverPosition {
     pub(crate) cluster: ClusterId,
     pub(crate) position: (LogIndex, Term),
     /// The members at `position`, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
     /// The raft configuration at `position`. The store gets no other members.
-    pub(crate) votes: Votes,
+    pub(crate) votes: RaftConfiguration,
 }
 
 /// Writes the rows of a database into an empty engine, and makes them durable.
 pub fn import(
     engine: &dyn Engine,
     database: impl Read + Seek,
-    source: &Source,
-) -> Result<Imported, ImportError> {
+    source: &TakeoverPosition,
+) -> Result<ImportSummary, ImportError> {
     let imported = rows::read_member(database, source, &mut |batch| engine.write(batch))?;
     engine.flush();
     Ok(imported)
@@ -147,8 +148,8 @@ pub fn import(
 /// Reads a database as [`import`] does, without writing. Also returns the total bytes of its rows.
 pub fn measure(
     database: impl Read + Seek,
-    source: &Source,
-) -> Result<(Imported, u64), ImportError> {
+    source: &TakeoverPosition,
+) -> Result<(ImportSummary, u64), ImportError> {
     let mut bytes = 0;
     let imported = rows::read_member(database, source, &mut |batch| bytes += batch.bytes() as u64)?;
     Ok((imported, bytes))
@@ -166,19 +167,19 @@ pub fn begin_compatible(engine: &dyn Engine) {
 }
 
 /// The raft position, members and migration phase of a store that is exported to etcd.
-pub struct View {
+pub struct ExportPosition {
     pub(crate) position: (LogIndex, Term),
     pub(crate) roster: Roster,
     pub(crate) is_compatible: bool,
 }
 
-impl View {
-    fn of(rows: &dyn Frozen) -> io::Result<View> {
-        let applied = rows.get(META, meta::APPLIED).and_then(|row| pair(&row));
+impl ExportPosition {
+    fn of(rows: &dyn Frozen) -> io::Result<ExportPosition> {
+        let applied = rows.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
         let (index, term) = applied.ok_or_else(|| io::Error::other("no applied index"))?;
-        Ok(View {
+        Ok(ExportPosition {
             position: (LogIndex(index.cast_unsigned()), Term(term.cast_unsigned())),
-            roster: Roster(Rows(rows).members()?),
+            roster: Roster(RowExporter(rows).members()?),
             is_compatible: rows.get(META, meta::COMPATIBLE).is_some(),
         })
     }
@@ -189,25 +190,34 @@ impl View {
 }
 
 /// Reads the raft position, members and migration phase of a store that is not open.
-pub fn view(engine: &dyn Engine) -> io::Result<View> {
-    View::of(&*engine.freeze())
+pub fn view(engine: &dyn Engine) -> io::Result<ExportPosition> {
+    ExportPosition::of(&*engine.freeze())
 }
 
 /// Writes a store in the compatible phase as the database of a stock member. `begin` is called
 /// after the pages are counted, and returns the sink.
-pub fn export<W: Write>(engine: &dyn Engine, begin: impl FnOnce(&View) -> W) -> io::Result<W> {
+pub fn export<W: Write>(
+    engine: &dyn Engine,
+    begin: impl FnOnce(&ExportPosition) -> W,
+) -> io::Result<W> {
     let frozen = engine.freeze();
-    let view = View::of(&*frozen)?;
+    let view = ExportPosition::of(&*frozen)?;
     if !view.is_compatible {
         return Err(io::Error::other("the migration is finished"));
     }
-    bolt::write(|file| Rows(&*frozen).fill(file, Recipient::StockMember), |_bytes| begin(&view))
+    bolt::write(
+        |file| RowExporter(&*frozen).fill(file, Recipient::StockMember),
+        |_bytes| begin(&view),
+    )
 }
 
 impl Reader {
     /// Does the same as [`export`] for an open store; writes continue meanwhile.
     #[doc(hidden)]
-    pub fn export_for_etcd<W: Write>(&self, begin: impl FnOnce(&View) -> W) -> io::Result<W> {
+    pub fn export_for_etcd<W: Write>(
+        &self,
+        begin: impl FnOnce(&ExportPosition) -> W,
+    ) -> io::Result<W> {
         export(&*self.shared().engine, begin)
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::nested::{self, Nested};
+use super::nested::{self, NestedTxn};
 use super::releases::Release;
 use super::{lenient, names};
 use crate::store::command::{AccountChange, Caller, Request};
@@ -51,29 +51,29 @@ pub(super) struct Command {
     pub(super) request: Request,
     /// The full txn, if prost cannot decode it. `request` then has it as if all nested compares
     /// held.
-    pub(super) nested: Option<Nested>,
+    pub(super) nested: Option<NestedTxn>,
     /// Whether a member of kat may wait for the results of the ranges in a txn.
     pub(super) wants_ranges: bool,
 }
 
 /// The reason why kat cannot apply something that etcd has written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum UnreadableEtcdData {
     #[error("it has v2 data")]
     V2Data,
     #[error("{0}")]
     Malformed(String),
 }
 
-impl From<lenient::Invalid> for Unreadable {
-    fn from(why: lenient::Invalid) -> Unreadable {
+impl From<lenient::InvalidMessage> for UnreadableEtcdData {
+    fn from(why: lenient::InvalidMessage) -> UnreadableEtcdData {
         malformed(why.0)
     }
 }
 
 /// The kind of change that an entry of etcd makes, as far as a migration depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum EtcdEntryKind {
     /// A change of the members or the cluster version, in a form that every etcd version reads.
     Members,
     /// A change of a member's attributes or the cluster version, in a form that 3.4 does not read.
@@ -111,30 +111,31 @@ pub fn is_readable(data: &Bytes) -> bool {
 
 /// Returns the kind of change that an entry of etcd makes. Fails for a v2 write that may add data,
 /// because a takeover would lose that data.
-pub fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
+pub fn subject(data: &Bytes) -> Result<EtcdEntryKind, UnreadableEtcdData> {
     let request = match read(data)? {
         Content::Command(command) => command.request,
-        Content::V2Write { may_add: true } => return Err(Unreadable::V2Data),
-        _ => return Ok(Subject::Other),
+        Content::V2Write { may_add: true } => return Err(UnreadableEtcdData::V2Data),
+        _ => return Ok(EtcdEntryKind::Other),
     };
-    let hash =
-        |hashed: &str| if hashed.is_empty() { Subject::Other } else { Subject::PasswordHash };
+    let hash = |hashed: &str| {
+        if hashed.is_empty() { EtcdEntryKind::Other } else { EtcdEntryKind::PasswordHash }
+    };
     Ok(match request {
-        _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD) => Subject::Members,
-        Request::MemberAttributes(_) | Request::ClusterVersion(_) => Subject::MembersSince35,
-        Request::Alarm(_) | Request::Downgrade(_) => Subject::Condition,
+        _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD) => EtcdEntryKind::Members,
+        Request::MemberAttributes(_) | Request::ClusterVersion(_) => EtcdEntryKind::MembersSince35,
+        Request::Alarm(_) | Request::Downgrade(_) => EtcdEntryKind::Condition,
         Request::Accounts(log::Accounts { change: Some(change) }) => match change {
-            AccountChange::Enable(_) | AccountChange::Disable(_) => Subject::Condition,
+            AccountChange::Enable(_) | AccountChange::Disable(_) => EtcdEntryKind::Condition,
             AccountChange::UserAdd(add) => hash(&add.hashed_password),
             AccountChange::UserChangePassword(change) => hash(&change.hashed_password),
-            _ => Subject::Other,
+            _ => EtcdEntryKind::Other,
         },
-        _ => Subject::Other,
+        _ => EtcdEntryKind::Other,
     })
 }
 
 /// Decodes the command of an entry; `None` if it has none.
-pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, Unreadable> {
+pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, UnreadableEtcdData> {
     Ok(match read(data)? {
         Content::Command(command) => Some(*command),
         _ => None,
@@ -142,7 +143,7 @@ pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, Unreadable> {
 }
 
 /// Decodes an entry.
-pub(super) fn read(data: &Bytes) -> Result<Content, Unreadable> {
+pub(super) fn read(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
     match data.first() {
         None => Ok(Content::Nothing),
         Some(&CONF_CHANGE_TAG) => {
@@ -160,15 +161,16 @@ fn of_member(id: u64, request: Request) -> Content {
     Content::Command(Box::new(Command { id, caller, request, nested: None, wants_ranges: false }))
 }
 
-fn normal(data: &Bytes) -> Result<Content, Unreadable> {
+fn normal(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
     let (entry, nested) = match etcd::Entry::decode(data.clone()) {
         Ok(entry) if has_plain_names(&entry) => (entry, None),
         _ => {
             let mut entry: etcd::Entry = lenient::decode("kat.etcd_log.Entry", data)?;
             let mut all = None;
             if let Some(Etcd::Txn(txn)) = &mut entry.request {
-                *txn =
-                    all.insert(Nested::decode(nested::field(data, TXN_FIELD)?)?).flatten(|_| true);
+                *txn = all
+                    .insert(NestedTxn::decode(nested::field(data, TXN_FIELD)?)?)
+                    .flatten(|_| true);
             }
             (entry, all)
         }
@@ -281,7 +283,7 @@ fn cluster_version(version: String) -> Request {
     Request::ClusterVersion(log::ClusterVersion { version, format: 0, writer: String::new() })
 }
 
-fn v2(request: &etcd::V2Request) -> Result<Content, Unreadable> {
+fn v2(request: &etcd::V2Request) -> Result<Content, UnreadableEtcdData> {
     let path = String::from_utf8_lossy(&request.path);
     let is_set = request.method == "PUT"
         && request.previous_value.is_empty()
@@ -321,7 +323,7 @@ struct Promotion {
     is_promotion: bool,
 }
 
-fn conf_change(change: &etcd::ConfChange) -> Result<Request, Unreadable> {
+fn conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData> {
     let member = change.member;
     let kind = Kind::try_from(change.kind.unwrap_or_default()).map_err(malformed)?;
     if kind == Kind::Remove {
@@ -346,6 +348,6 @@ fn conf_change(change: &etcd::ConfChange) -> Result<Request, Unreadable> {
     })
 }
 
-pub(super) fn malformed(why: impl std::fmt::Display) -> Unreadable {
-    Unreadable::Malformed(why.to_string())
+pub(super) fn malformed(why: impl std::fmt::Display) -> UnreadableEtcdData {
+    UnreadableEtcdData::Malformed(why.to_string())
 }

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::releases::{Change, Rules};
+use super::releases::{ReleaseChange, Rules};
 use crate::store::key_range::KeyRange;
 use kat_proto::authpb::Permission;
 
@@ -46,7 +46,7 @@ pub(in crate::store) fn allows_empty<'a>(
         let range = KeyRange::new(&permission.key, &permission.range_end);
         let (from, to) = (Bound::of(Some(&range.from)), Bound::of(range.to.as_ref()));
         let new = Box::new(Node { from, to, is_red: true, children: [None, None] });
-        let mut top = insert(root, new, rules.has(Change::OrderedIntervals));
+        let mut top = insert(root, new, rules.has(ReleaseChange::OrderedIntervals));
         top.is_red = false;
         root = Some(top);
     }

@@ -18,7 +18,7 @@ static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(kat_proto::DESCRIPTORS).expect("the build wrote the descriptors")
 });
 
-const TRUNCATED: Invalid = Invalid("a field is truncated");
+const TRUNCATED: InvalidMessage = InvalidMessage("a field is truncated");
 
 /// The name of the only recursive message. It is left empty here, and `nested.rs` decodes it.
 const TXN: &str = "etcdserverpb.TxnRequest";
@@ -27,7 +27,7 @@ const ATTRIBUTES: &str = "kat.etcd_log.Attributes";
 
 /// The reason why a message is undecodable, even by etcd's lenient rules.
 #[derive(Debug)]
-pub(super) struct Invalid(pub(super) &'static str);
+pub(super) struct InvalidMessage(pub(super) &'static str);
 
 /// The value of a field. No message of the log has a field of another wire type.
 pub(super) enum Value {
@@ -36,13 +36,14 @@ pub(super) enum Value {
 }
 
 /// Decodes the message with this full name, as etcd does.
-pub(super) fn decode<T: Message + Default>(name: &str, data: &Bytes) -> Result<T, Invalid> {
+pub(super) fn decode<T: Message + Default>(name: &str, data: &Bytes) -> Result<T, InvalidMessage> {
     let message = MESSAGES.get_message_by_name(name).expect("proto/ has the message");
-    T::decode(Bytes::from(clean(&message, data)?)).or(Err(Invalid("a field cannot be decoded")))
+    T::decode(Bytes::from(clean(&message, data)?))
+        .or(Err(InvalidMessage("a field cannot be decoded")))
 }
 
 /// Encodes the known fields of a message again, with escaped strings.
-fn clean(message: &MessageDescriptor, data: &Bytes) -> Result<Vec<u8>, Invalid> {
+fn clean(message: &MessageDescriptor, data: &Bytes) -> Result<Vec<u8>, InvalidMessage> {
     let mut out = Vec::new();
     if message.full_name() == TXN {
         return Ok(out);
@@ -74,7 +75,7 @@ fn clean(message: &MessageDescriptor, data: &Bytes) -> Result<Vec<u8>, Invalid> 
 
 /// Splits a message into its fields, without groups and numbers of fixed size. As in etcd up to
 /// 3.6, the end of a group need not repeat its number, and a varint may overflow.
-pub(super) fn fields(data: &Bytes) -> Result<Vec<(u64, Value)>, Invalid> {
+pub(super) fn fields(data: &Bytes) -> Result<Vec<(u64, Value)>, InvalidMessage> {
     let (mut rest, mut fields, mut groups) = (&data[..], Vec::new(), 0_usize);
     while !rest.is_empty() || groups > 0 {
         let key = varint(&mut rest)?;
@@ -94,18 +95,22 @@ pub(super) fn fields(data: &Bytes) -> Result<Vec<(u64, Value)>, Invalid> {
                 None
             }
             5 => take(&mut rest, 4).map(|_| None)?,
-            _ => return Err(Invalid("a field has an invalid wire type")),
+            _ => return Err(InvalidMessage("a field has an invalid wire type")),
         };
         fields.extend(value.filter(|_| groups == 0).map(|value| (key >> 3, value)));
     }
     Ok(fields)
 }
 
-fn varint(rest: &mut &[u8]) -> Result<u64, Invalid> {
+fn varint(rest: &mut &[u8]) -> Result<u64, InvalidMessage> {
     let is_long = rest.len() >= varint::BYTES_MAX;
-    varint::take(rest).ok_or(if is_long { Invalid("a number is too long") } else { TRUNCATED })
+    varint::take(rest).ok_or(if is_long {
+        InvalidMessage("a number is too long")
+    } else {
+        TRUNCATED
+    })
 }
 
-fn take<'a>(rest: &mut &'a [u8], length: u64) -> Result<&'a [u8], Invalid> {
+fn take<'a>(rest: &mut &'a [u8], length: u64) -> Result<&'a [u8], InvalidMessage> {
     usize::try_from(length).ok().and_then(|length| rest.split_off(..length)).ok_or(TRUNCATED)
 }

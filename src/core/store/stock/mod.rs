@@ -33,13 +33,22 @@ mod votes;
 
 pub use self::apply::Limits;
 pub use self::database::{
-    Facts, Source, View, begin_compatible, export, import, inspect, measure, view,
+    EtcdMetadata, ExportPosition, TakeoverPosition, begin_compatible, export, import, inspect,
+    measure, view,
 };
-pub use self::decode::{Subject, Unreadable, is_etcd_entry, is_readable, subject};
+pub use self::decode::{EtcdEntryKind, UnreadableEtcdData, is_etcd_entry, is_readable, subject};
 pub use self::encode::encode;
 pub(crate) use self::encode::encode_release;
 pub use self::releases::Release;
-pub(super) use self::releases::{Change, Rules};
-pub use self::review::Review;
-pub use self::roster::{Roster, Updates};
-pub(crate) use self::votes::Votes;
+pub(super) use self::releases::{ReleaseChange, Rules};
+pub use self::review::WalReview;
+pub use self::roster::{LearnerFlagOnUpdate, Roster};
+pub(crate) use self::votes::RaftConfiguration;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    EtcdEntryKind as Subject, EtcdMetadata as Facts, ExportPosition as View,
+    LearnerFlagOnUpdate as Updates, TakeoverPosition as Source, UnreadableEtcdData as Unreadable,
+    WalReview as Review,
+};

@@ -1,11 +1,11 @@
-//! [`Nested`]: a txn of any depth, which is read, decided and dropped without recursion.
+//! [`NestedTxn`]: a txn of any depth, which is read, decided and dropped without recursion.
 //!
 //! etcd limits the depth only by `--max-txn-ops`. The rest of the store recurses into nested txns,
 //! so it gets an equivalent txn of three levels.
 
 use bytes::Bytes;
 
-use super::lenient::{self, Invalid, Value};
+use super::lenient::{self, InvalidMessage, Value};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
@@ -18,7 +18,7 @@ const TXN: u64 = 4;
 
 /// A txn of any depth as a flat list: the outer txn first, then all its nested txns.
 #[derive(Debug, PartialEq)]
-pub(super) struct Nested(Vec<Txn>);
+pub(super) struct NestedTxn(Vec<Txn>);
 
 #[derive(Debug, Default, PartialEq)]
 struct Txn {
@@ -34,9 +34,9 @@ enum Step {
     Txn(usize),
 }
 
-impl Nested {
+impl NestedTxn {
     /// Decodes a `TxnRequest`.
-    pub(super) fn decode(data: Bytes) -> Result<Nested, Invalid> {
+    pub(super) fn decode(data: Bytes) -> Result<NestedTxn, InvalidMessage> {
         let (mut found, mut txns) = (vec![data], Vec::new());
         while let Some(data) = found.get(txns.len()) {
             let mut txn = Txn::default();
@@ -52,7 +52,7 @@ impl Nested {
             }
             txns.push(txn);
         }
-        Ok(Nested(txns))
+        Ok(NestedTxn(txns))
     }
 
     /// Returns a txn with the same effect, cost and permissions. `holds` evaluates compares.
@@ -110,7 +110,7 @@ impl Nested {
 
 /// Decodes a `RequestOp`, and queues a nested txn's bytes in `found`. Returns `None` for an
 /// operation without a request, which etcd skips.
-fn step(data: &Bytes, found: &mut Vec<Bytes>) -> Result<Option<Step>, Invalid> {
+fn step(data: &Bytes, found: &mut Vec<Bytes>) -> Result<Option<Step>, InvalidMessage> {
     let op: RequestOp = lenient::decode("etcdserverpb.RequestOp", data)?;
     if !matches!(op.request, Some(Op::RequestTxn(_))) {
         return Ok(op.request.is_some().then_some(Step::Op(op)));
@@ -120,7 +120,7 @@ fn step(data: &Bytes, found: &mut Vec<Bytes>) -> Result<Option<Step>, Invalid> {
 }
 
 /// Returns the bytes of the last field numbered `wanted` in a message; empty if there is none.
-pub(super) fn field(data: &Bytes, wanted: u64) -> Result<Bytes, Invalid> {
+pub(super) fn field(data: &Bytes, wanted: u64) -> Result<Bytes, InvalidMessage> {
     let found = lenient::fields(data)?.into_iter().rev().find_map(|field| match field {
         (number, Value::Bytes(bytes)) if number == wanted => Some(bytes),
         _ => None,

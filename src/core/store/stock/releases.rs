@@ -9,9 +9,10 @@
 //!    whose result depends on that, and sends no such entry to a member that lags (`review.rs`).
 //! 3. kat does not mix with a release that it cannot follow (`transport/stock.rs`).
 //!
-//! [`TABLE`] has the changes of results. The changes of form need no rule, because `decode.rs`
-//! reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names that are not UTF-8
-//! and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire type (from 3.7).
+//! [`RELEASE_CHANGES`] has the changes of results. The changes of form need no rule, because
+//! `decode.rs` reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names that are
+//! not UTF-8 and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire type (from
+//! 3.7).
 //!
 //! In these cases stock members can differ from one another, and kat from some of them:
 //!
@@ -34,7 +35,7 @@ pub struct Release(pub [u32; 3]);
 
 /// A change between etcd releases in how an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Change {
+pub(in crate::store) enum ReleaseChange {
     /// Changing to an empty password prevents logins; before, the empty password was valid.
     EmptyPasswordLocks,
     /// A permission with an empty key, or an end before its key, is refused instead of stored.
@@ -66,24 +67,27 @@ pub(in crate::store) enum Change {
 
 /// Each behaviour change, with the first release of each minor version that has it. Later minor
 /// versions have it from the start. 3.4 counts as having none, although its last patches have some.
-const TABLE: [(Change, &[[u32; 3]]); 12] = [
-    (Change::EmptyPasswordLocks, &[[3, 5, 0]]),
-    (Change::ValidPermissions, &[[3, 5, 8]]),
-    (Change::RootRevokes, &[[3, 5, 10]]),
-    (Change::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
-    (Change::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
-    (Change::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
-    (Change::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
-    (Change::AlarmsKeepAuth, &[[3, 5, 36]]),
-    (Change::MaxLearners, &[[3, 6, 0]]),
-    (Change::UnknownAlarms, &[[3, 6, 0]]),
-    (Change::RangesEverywhere, &[[3, 7, 0]]),
-    (Change::OrderedIntervals, &[[3, 7, 0]]),
+const RELEASE_CHANGES: [(ReleaseChange, &[[u32; 3]]); 12] = [
+    (ReleaseChange::EmptyPasswordLocks, &[[3, 5, 0]]),
+    (ReleaseChange::ValidPermissions, &[[3, 5, 8]]),
+    (ReleaseChange::RootRevokes, &[[3, 5, 10]]),
+    (ReleaseChange::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
+    (ReleaseChange::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
+    (ReleaseChange::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
+    (ReleaseChange::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
+    (ReleaseChange::AlarmsKeepAuth, &[[3, 5, 36]]),
+    (ReleaseChange::MaxLearners, &[[3, 6, 0]]),
+    (ReleaseChange::UnknownAlarms, &[[3, 6, 0]]),
+    (ReleaseChange::RangesEverywhere, &[[3, 7, 0]]),
+    (ReleaseChange::OrderedIntervals, &[[3, 7, 0]]),
 ];
 
 /// The changes that decide whether a caller has a permission.
-const OF_AUTH: [Change; 3] =
-    [Change::NestedPermissions, Change::PutPermissions, Change::AlarmsKeepAuth];
+const AUTH_CHANGES: [ReleaseChange; 3] = [
+    ReleaseChange::NestedPermissions,
+    ReleaseChange::PutPermissions,
+    ReleaseChange::AlarmsKeepAuth,
+];
 
 impl Release {
     /// Reads a version such as `3.5.16` or `3.7.0-rc.1`.
@@ -94,7 +98,7 @@ impl Release {
 
     /// Returns the first release of this minor version that checks permissions as the newest does.
     pub fn first_with_all_auth_checks(self) -> Release {
-        let rows = TABLE.iter().filter(|(change, _)| OF_AUTH.contains(change));
+        let rows = RELEASE_CHANGES.iter().filter(|(change, _)| AUTH_CHANGES.contains(change));
         let firsts = rows.flat_map(|(_, firsts)| firsts.iter().copied().map(Release));
         let own = firsts.filter(|first| first.with_patch(0) == self.with_patch(0));
         own.max().unwrap_or(self.with_patch(0))
@@ -102,7 +106,7 @@ impl Release {
 
     /// Returns whether this release overwrites a member's learner flag when its URLs are updated.
     pub fn overwrites_role(self) -> bool {
-        !Rules::of(self).has(Change::UpdateKeepsRole)
+        !Rules::of(self).has(ReleaseChange::UpdateKeepsRole)
     }
 
     fn with_patch(self, patch: u32) -> Release {
@@ -142,7 +146,7 @@ pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
 /// The set of release-dependent behaviours with which an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct Rules {
-    /// One bit for each [`Change`].
+    /// One bit for each [`ReleaseChange`].
     changes: u16,
     /// Whether the entry is in etcd's form.
     pub(in crate::store) is_etcd: bool,
@@ -165,7 +169,7 @@ impl Rules {
             let is_first = |first: &[u32; 3]| first[..2] == release.0[..2] && *first <= release.0;
             firsts.iter().any(is_first) || firsts.last().is_some_and(|last| *last <= release.0)
         };
-        let rows = TABLE.iter().filter(|(_, firsts)| has(firsts));
+        let rows = RELEASE_CHANGES.iter().filter(|(_, firsts)| has(firsts));
         let changes = rows.fold(0, |changes, (change, _)| changes | (1 << *change as u16));
         Rules { changes, is_etcd: true, takes_empty_keys: false }
     }
@@ -184,7 +188,7 @@ impl Rules {
         Rules::of(first_release(version))
     }
 
-    pub(in crate::store) fn has(self, change: Change) -> bool {
+    pub(in crate::store) fn has(self, change: ReleaseChange) -> bool {
         self.changes & (1 << change as u16) != 0
     }
 }

@@ -1,4 +1,4 @@
-//! [`Review`]: finds the entries of a WAL whose result depends on the release of etcd.
+//! [`WalReview`]: finds the entries of a WAL whose result depends on the release of etcd.
 //!
 //! The files of a member name only its minor version. So each entry is checked by the oldest rules
 //! of that version and by the newest, against the users, roles and alarms at its index.
@@ -11,17 +11,17 @@ use prost::Message as _;
 use super::apply::drop_ranges;
 use super::decode::{Command, decode};
 use super::names;
-use super::releases::{Change, Rules};
+use super::releases::{ReleaseChange, Rules};
 use crate::engine::Batch;
 use crate::engine::bolt::each_row;
 use crate::store::alarm::Alarms;
-use crate::store::auth::{self, Accounts, ROLE, USER};
+use crate::store::auth::{self, AuthStore, ROLE, USER};
 use crate::store::command::{AccountChange, Caller, Request};
-use crate::store::gate::Gate;
+use crate::store::gate::AdmissionCheck;
 use crate::store::lease::Leases;
 use crate::store::permissions::is_valid;
 use crate::store::schema::MIGRATED_FORMAT;
-use crate::store::work::Work;
+use crate::store::work::PendingEntry;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, LeaseGrantRequest, PutRequest};
@@ -31,11 +31,11 @@ use kat_proto::mvccpb::KeyValue;
 
 /// A checker that finds WAL entries whose result depends on the etcd release. It tracks the users,
 /// roles, alarms and leases that decide whether an entry is refused.
-pub struct Review<R> {
+pub struct WalReview<R> {
     database: R,
     oldest: Rules,
     newest: Rules,
-    accounts: Accounts,
+    accounts: AuthStore,
     alarms: Alarms,
     /// Every key that a lease may have: the keys of the entries so far, and those of the database
     /// once `has_all_leases` is set. Reading the database's keys takes a scan, which few takeovers
@@ -44,10 +44,10 @@ pub struct Review<R> {
     has_all_leases: bool,
 }
 
-impl<R: Read + Seek> Review<R> {
+impl<R: Read + Seek> WalReview<R> {
     /// Reads the users, roles and alarms of a database. The import reports damaged rows.
-    pub fn new(mut database: R, version: Option<&String>) -> io::Result<Review<R>> {
-        let (mut accounts, mut alarms) = (Accounts::default(), Alarms::default());
+    pub fn new(mut database: R, version: Option<&String>) -> io::Result<WalReview<R>> {
+        let (mut accounts, mut alarms) = (AuthStore::default(), Alarms::default());
         each_row(&mut database, &[b"key", b"lease"], |bucket, key, row| {
             let account = |kind| {
                 names::import(kind, key, row).map(|(name, row)| (auth::row_key(kind, &name), row))
@@ -55,14 +55,18 @@ impl<R: Read + Seek> Review<R> {
             let found = match (bucket, key) {
                 (b"authUsers", _) => account(USER),
                 (b"authRoles", _) => account(ROLE),
-                (b"auth", b"authEnabled") if *row == [1] => Some((auth::ON.to_vec(), Vec::new())),
-                (b"auth", b"authRevision") => Some((auth::REVISION.to_vec(), row.to_vec())),
+                (b"auth", b"authEnabled") if *row == [1] => {
+                    Some((auth::AUTH_ENABLED_KEY.to_vec(), Vec::new()))
+                }
+                (b"auth", b"authRevision") => {
+                    Some((auth::AUTH_REVISION_KEY.to_vec(), row.to_vec()))
+                }
                 (b"alarm", _) => {
                     let AlarmMember { member_id, alarm } =
                         AlarmMember::decode(key).unwrap_or_default();
                     let raise =
                         AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm };
-                    alarms.carry_out(&raise, &mut Batch::default()).ok();
+                    alarms.apply_request(&raise, &mut Batch::default()).ok();
                     None
                 }
                 _ => None,
@@ -72,10 +76,10 @@ impl<R: Read + Seek> Review<R> {
             }
             Ok(())
         })?;
-        accounts.refresh();
+        accounts.rebuild_permissions();
         let (oldest, newest) = (Rules::oldest(version), Rules::of_cluster(version, None));
         let leases = Leases::default();
-        Ok(Review { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
+        Ok(WalReview { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
     }
 
     /// Returns whether a lagging member would get the same result for an entry that the database
@@ -92,7 +96,7 @@ impl<R: Read + Seek> Review<R> {
                     AccountChange::Disable(_) => true,
                     _ => self.accounts.is_on(),
                 };
-                matters && !self.oldest.has(Change::PutPermissions)
+                matters && !self.oldest.has(ReleaseChange::PutPermissions)
             }
             _ => false,
         };
@@ -114,10 +118,10 @@ impl<R: Read + Seek> Review<R> {
         }
         let is_admitted = self.gate(self.newest, &self.leases).admit(&caller, &request).is_ok();
         match request {
-            Request::Alarm(alarm) => drop(self.alarms.carry_out(&alarm, &mut Batch::default())),
+            Request::Alarm(alarm) => drop(self.alarms.apply_request(&alarm, &mut Batch::default())),
             Request::Accounts(log::Accounts { change: Some(change) }) if is_admitted => {
                 self.accounts
-                    .change(change, LogIndex(0), MIGRATED_FORMAT, &mut Work::default())
+                    .change(change, LogIndex(0), MIGRATED_FORMAT, &mut PendingEntry::default())
                     .ok();
             }
             _ => {}
@@ -138,7 +142,7 @@ impl<R: Read + Seek> Review<R> {
     fn read(&self, data: &Bytes) -> Option<(Caller, Request)> {
         let Command { caller, mut request, .. } = decode(data).ok()??;
         if let Request::Txn(txn) = &mut request
-            && !self.newest.has(Change::RangesEverywhere)
+            && !self.newest.has(ReleaseChange::RangesEverywhere)
         {
             drop_ranges(txn);
         }
@@ -150,12 +154,14 @@ impl<R: Read + Seek> Review<R> {
         let needs = match request {
             Request::Txn(_) if writes(request) == (Vec::new(), false) => return false,
             Request::Accounts(log::Accounts { change: Some(change) }) => match change {
-                AccountChange::RoleGrantPermission(grant) => {
-                    grant.perm.as_ref().filter(|it| !is_valid(it)).map(|_| Change::ValidPermissions)
-                }
+                AccountChange::RoleGrantPermission(grant) => grant
+                    .perm
+                    .as_ref()
+                    .filter(|it| !is_valid(it))
+                    .map(|_| ReleaseChange::ValidPermissions),
                 AccountChange::UserChangePassword(it) => {
                     let is_empty = it.password.is_empty() && it.hashed_password.is_empty();
-                    is_empty.then_some(Change::EmptyPasswordLocks)
+                    is_empty.then_some(ReleaseChange::EmptyPasswordLocks)
                 }
                 _ => None,
             },
@@ -165,8 +171,8 @@ impl<R: Read + Seek> Review<R> {
         admits(self.oldest) != admits(self.newest) || is_changed && admits(self.oldest)
     }
 
-    fn gate<'a>(&'a self, rules: Rules, leases: &'a Leases) -> Gate<'a> {
-        Gate { accounts: &self.accounts, alarms: &self.alarms, leases, rules }
+    fn gate<'a>(&'a self, rules: Rules, leases: &'a Leases) -> AdmissionCheck<'a> {
+        AdmissionCheck { accounts: &self.accounts, alarms: &self.alarms, leases, rules }
     }
 
     fn read_leases(&mut self) -> io::Result<()> {
@@ -200,7 +206,7 @@ fn unknown_keys(request: &Request) -> Leases {
 fn attach(leases: &mut Leases, key: &[u8], id: i64) {
     if id != 0 {
         leases.grant(LeaseGrantRequest { ttl: 1, id }, &mut Batch::default()).ok();
-        leases.attach(key, 0, id);
+        leases.move_key(key, 0, id);
     }
 }
 

@@ -18,8 +18,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Limits;
-use super::decode::{Attributes, Unreadable, decode, malformed};
-use super::votes::{Step, Votes};
+use super::decode::{Attributes, UnreadableEtcdData, decode, malformed};
+use super::votes::{MembershipStep, RaftConfiguration};
 use crate::engine::Batch;
 use crate::store::command::Request;
 use crate::store::members::Members;
@@ -35,7 +35,7 @@ pub struct Roster(pub Members);
 
 /// Whether an update of a member's URLs keeps or overwrites its learner flag in the member list.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Updates {
+pub enum LearnerFlagOnUpdate {
     /// The learner flag is kept, as in kat, and in etcd from 3.5.31 and 3.6.12 on.
     KeepRole,
     OverwriteRole,
@@ -60,16 +60,16 @@ struct Directory<T> {
 /// limit.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Top {
+struct V2Root {
     #[serde(rename = "0")]
     cluster: Node,
     #[serde(rename = "1")]
     keys: Directory<BTreeMap<String, IgnoredAny>>,
 }
 
-impl Top {
-    fn read(json: &[u8]) -> Result<Top, Unreadable> {
-        let tree: Tree<Directory<Top>> = serde_json::from_slice(json).map_err(malformed)?;
+impl V2Root {
+    fn read(json: &[u8]) -> Result<V2Root, UnreadableEtcdData> {
+        let tree: Tree<Directory<V2Root>> = serde_json::from_slice(json).map_err(malformed)?;
         Ok(tree.root.children.unwrap_or_default())
     }
 }
@@ -100,7 +100,10 @@ impl Node {
         self.find(path).and_then(|node| node.children.as_ref()).into_iter().flatten()
     }
 
-    fn parse<T: Default + for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, Unreadable> {
+    fn parse<T: Default + for<'a> Deserialize<'a>>(
+        &self,
+        name: &str,
+    ) -> Result<T, UnreadableEtcdData> {
         let Some(leaf) = self.find(&[name]) else { return Ok(T::default()) };
         serde_json::from_str(&leaf.value).map_err(malformed)
     }
@@ -126,25 +129,25 @@ impl Roster {
 
     /// Reads the v2 store of a leader's snapshot, with the voters and learners of raft. Keys of the
     /// v2 API are ignored.
-    pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, Unreadable> {
-        let mut roster = Roster::from_node(&Top::read(&snapshot.data)?.cluster)?;
-        if let Some(votes) = Votes::of_snapshot(snapshot) {
+    pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, UnreadableEtcdData> {
+        let mut roster = Roster::from_node(&V2Root::read(&snapshot.data)?.cluster)?;
+        if let Some(votes) = RaftConfiguration::of_snapshot(snapshot) {
             votes.assign(roster.members()).into_iter().for_each(|member| roster.set(member));
         }
         Ok(roster)
     }
 
     /// Reads the members from a v2 store's JSON. Fails if the store has keys of the v2 API.
-    pub fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
-        let Top { cluster, keys } = Top::read(json)?;
+    pub fn from_json(json: &[u8]) -> Result<Roster, UnreadableEtcdData> {
+        let V2Root { cluster, keys } = V2Root::read(json)?;
         if keys.children.is_some_and(|keys| !keys.is_empty()) {
-            return Err(Unreadable::V2Data);
+            return Err(UnreadableEtcdData::V2Data);
         }
         Roster::from_node(&cluster)
     }
 
     /// Reads the members and the cluster version from the v2 store's directory `/0`.
-    fn from_node(cluster: &Node) -> Result<Roster, Unreadable> {
+    fn from_node(cluster: &Node) -> Result<Roster, UnreadableEtcdData> {
         if cluster.list(&["members"]).count() > MEMBERS_MAX {
             return Err(malformed("it has too many members"));
         }
@@ -195,15 +198,18 @@ impl Roster {
     /// members or the version. An entry that the member list rejects changes nothing.
     pub(crate) fn follow(
         &mut self,
-        votes: &mut Votes,
+        votes: &mut RaftConfiguration,
         data: &Bytes,
         limits: Limits,
-        updates: Updates,
-    ) -> Result<(), Unreadable> {
+        updates: LearnerFlagOnUpdate,
+    ) -> Result<(), UnreadableEtcdData> {
         let is_accepted = self.apply(data, limits)?;
-        let Some((id, step)) = Step::read(data).filter(|_| is_accepted) else { return Ok(()) };
+        let Some((id, step)) = MembershipStep::read(data).filter(|_| is_accepted) else {
+            return Ok(());
+        };
         votes.follow(id, step);
-        if let (Step::Update { is_learner }, Updates::OverwriteRole) = (step, updates)
+        if let (MembershipStep::Update { is_learner }, LearnerFlagOnUpdate::OverwriteRole) =
+            (step, updates)
             && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
         {
             self.set(Member { is_learner, ..member });
@@ -213,16 +219,22 @@ impl Roster {
 
     /// Applies an entry to the member list. Returns whether the entry was an accepted change of the
     /// members or the version.
-    pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<bool, Unreadable> {
+    pub(crate) fn apply(
+        &mut self,
+        data: &Bytes,
+        limits: Limits,
+    ) -> Result<bool, UnreadableEtcdData> {
         let Some(mut command) = decode(data)? else { return Ok(false) };
-        limits.settle(&self.0, &mut command.request);
+        limits.apply_to(&self.0, &mut command.request);
         let unused = &mut Batch::default();
         Ok(match command.request {
             Request::ClusterVersion(version) => {
-                self.0.decide(version, unused);
+                self.0.set_cluster_version(version, unused);
                 true
             }
-            Request::MemberAttributes(attributes) => self.0.describe(attributes, unused).is_ok(),
+            Request::MemberAttributes(attributes) => {
+                self.0.set_attributes(attributes, unused).is_ok()
+            }
             request => self.0.change(request, unused).is_ok(),
         })
     }
@@ -255,7 +267,7 @@ mod tests {
         let keys = format!("{}null{}", r#"{"Children":{"a":"#.repeat(5000), "}}".repeat(5000));
         let cluster = r#"{"Children":{"members":{"Children":{"ab":{}}}}}"#;
         let json = format!(r#"{{"Root":{{"Children":{{"0":{cluster},"1":{keys},"2":{keys}}}}}}}"#);
-        assert!(matches!(Roster::from_json(json.as_bytes()), Err(Unreadable::V2Data)));
+        assert!(matches!(Roster::from_json(json.as_bytes()), Err(UnreadableEtcdData::V2Data)));
         let snapshot = peer::Snapshot { data: json.into(), metadata: None };
         assert_eq!(Roster::from_snapshot(&snapshot).unwrap().members()[0].id, 0xab);
     }

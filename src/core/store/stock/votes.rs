@@ -1,4 +1,4 @@
-//! [`Votes`]: the voters and learners in the raft configuration of stock etcd.
+//! [`RaftConfiguration`]: the voters and learners in the raft configuration of stock etcd.
 //!
 //! kat's member list is its raft configuration. etcd keeps the two apart, and they can differ:
 //!
@@ -26,11 +26,11 @@ use kat_proto::kat::peer;
 
 /// The members of a raft configuration, and whether each has a vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Votes(BTreeMap<MemberId, bool>);
+pub(crate) struct RaftConfiguration(BTreeMap<MemberId, bool>);
 
 /// The effect on raft's configuration of a membership change that etcd accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum MembershipStep {
     Add {
         has_vote: bool,
     },
@@ -49,64 +49,73 @@ struct Flags {
     is_learner: bool,
 }
 
-impl Step {
+impl MembershipStep {
     /// Decodes the member and the effect of an entry of etcd; `None` if it is not a membership
     /// change.
-    pub(super) fn read(data: &Bytes) -> Option<(MemberId, Step)> {
+    pub(super) fn read(data: &Bytes) -> Option<(MemberId, MembershipStep)> {
         let change = ConfChange::decode(data.strip_prefix(&[CONF_CHANGE_TAG])?).ok()?;
         let Flags { is_promote, is_learner } =
             serde_json::from_slice(&change.context).unwrap_or_default();
         let step = match Kind::try_from(change.kind.unwrap_or_default()).ok()? {
-            Kind::AddVoter if is_promote => Step::Promote,
-            Kind::AddVoter => Step::Add { has_vote: true },
-            Kind::AddLearner => Step::Add { has_vote: false },
-            Kind::Remove => Step::Remove,
-            Kind::Update => Step::Update { is_learner },
+            Kind::AddVoter if is_promote => MembershipStep::Promote,
+            Kind::AddVoter => MembershipStep::Add { has_vote: true },
+            Kind::AddLearner => MembershipStep::Add { has_vote: false },
+            Kind::Remove => MembershipStep::Remove,
+            Kind::Update => MembershipStep::Update { is_learner },
         };
         Some((MemberId(change.member), step))
     }
 }
 
-impl Votes {
+impl RaftConfiguration {
     /// Creates a raft configuration; `None` if there is no voter, which means that it is unknown.
-    pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<Votes> {
+    pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<RaftConfiguration> {
         let learners = learners.iter().map(|id| (MemberId(*id), false));
         let all = learners.chain(voters.iter().map(|id| (MemberId(*id), true)));
-        (!voters.is_empty()).then(|| Votes(all.collect()))
+        (!voters.is_empty()).then(|| RaftConfiguration(all.collect()))
     }
 
     /// Returns the configuration of a raft snapshot.
-    pub(crate) fn of_snapshot(snapshot: &peer::Snapshot) -> Option<Votes> {
+    pub(crate) fn of_snapshot(snapshot: &peer::Snapshot) -> Option<RaftConfiguration> {
         let raft = snapshot.metadata.as_ref()?.conf_state.as_ref()?;
-        Votes::new(&raft.voters, &raft.learners)
+        RaftConfiguration::new(&raft.voters, &raft.learners)
     }
 
     /// Returns the configuration that a member list claims.
-    pub(crate) fn of_list(members: &[Member]) -> Votes {
-        Votes(members.iter().map(|member| (MemberId(member.id), !member.is_learner)).collect())
+    pub(crate) fn of_list(members: &[Member]) -> RaftConfiguration {
+        RaftConfiguration(
+            members.iter().map(|member| (MemberId(member.id), !member.is_learner)).collect(),
+        )
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = MemberId> {
         self.0.iter().filter(|(_, has_vote)| **has_vote).map(|(id, _)| *id)
     }
 
-    pub(super) fn follow(&mut self, id: MemberId, step: Step) {
+    pub(super) fn follow(&mut self, id: MemberId, step: MembershipStep) {
         match step {
-            Step::Add { has_vote } => drop(self.0.entry(id).or_insert(has_vote)),
-            Step::Promote => drop(self.0.insert(id, true)),
-            Step::Remove => drop(self.0.remove(&id)),
-            Step::Update { .. } => {}
+            MembershipStep::Add { has_vote } => drop(self.0.entry(id).or_insert(has_vote)),
+            MembershipStep::Promote => drop(self.0.insert(id, true)),
+            MembershipStep::Remove => drop(self.0.remove(&id)),
+            MembershipStep::Update { .. } => {}
         }
     }
 
     /// Replays an entry that a database has already applied. The database's member `list` shows
     /// whether an addition was accepted, and its `recorded` configuration whether a promotion was.
-    pub(crate) fn follow_applied(&mut self, data: &Bytes, list: &[Member], recorded: &Votes) {
-        let Some((id, step)) = Step::read(data) else { return };
+    pub(crate) fn follow_applied(
+        &mut self,
+        data: &Bytes,
+        list: &[Member],
+        recorded: &RaftConfiguration,
+    ) {
+        let Some((id, step)) = MembershipStep::read(data) else { return };
         let is_accepted = match step {
-            Step::Add { .. } => list.iter().any(|member| member.id == id.0),
-            Step::Promote => self.0.contains_key(&id) && recorded.0.get(&id) != Some(&false),
-            Step::Remove | Step::Update { .. } => true,
+            MembershipStep::Add { .. } => list.iter().any(|member| member.id == id.0),
+            MembershipStep::Promote => {
+                self.0.contains_key(&id) && recorded.0.get(&id) != Some(&false)
+            }
+            MembershipStep::Remove | MembershipStep::Update { .. } => true,
         };
         if is_accepted {
             self.follow(id, step);
@@ -115,16 +124,16 @@ impl Votes {
 
     /// Makes up for membership changes that are no longer in the log. Listed members get their role
     /// from `recorded`, and members that are no longer listed count as removed.
-    pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &Votes) {
+    pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &RaftConfiguration) {
         self.0.extend(&recorded.0);
         self.0.retain(|id, _| list.iter().any(|member| member.id == id.0));
         if self.0.is_empty() {
-            *self = Votes::of_list(list);
+            *self = RaftConfiguration::of_list(list);
         }
     }
 
     /// Returns the members in `list` that are not in the raft configuration.
-    pub(crate) fn strangers(&self, list: &[Member]) -> Vec<MemberId> {
+    pub(crate) fn unknown_members(&self, list: &[Member]) -> Vec<MemberId> {
         let ids = list.iter().map(|member| MemberId(member.id));
         ids.filter(|id| !self.0.contains_key(id)).collect()
     }
@@ -146,7 +155,7 @@ impl Votes {
 impl Store {
     /// Notes an applied entry of etcd that updates a member, for [`Reader::mislisted_members`].
     pub(in crate::store) fn note_update(&self, data: &Bytes) {
-        if let Some((id, Step::Update { is_learner })) = Step::read(data) {
+        if let Some((id, MembershipStep::Update { is_learner })) = MembershipStep::read(data) {
             self.shared.state.write().members.note_update(id, is_learner);
         }
     }
@@ -212,7 +221,10 @@ mod tests {
 
             let update = MemberUpdate { member: 2, peer_urls: vec!["older".to_owned()] };
             let update = own(&store, Request::MemberUpdate(update));
-            assert_eq!(Step::read(&update), Some((MemberId(2), Step::Update { is_learner: true })));
+            assert_eq!(
+                MembershipStep::read(&update),
+                Some((MemberId(2), MembershipStep::Update { is_learner: true }))
+            );
             apply(&mut store, &update);
             assert!(store.reader().mislisted_members().is_empty());
             assert_eq!(store.reader().requested_urls(MemberId(2)), Some(vec!["2".to_owned()]));

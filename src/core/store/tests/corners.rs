@@ -8,8 +8,8 @@ use prost::Message as _;
 use crate::engine::{Batch, Engine, Family, Memory};
 use crate::store::read::hash::HashWalk;
 use crate::store::{
-    Answer, Applied, Caller, ENGINE, Genesis, Options, Rejection, Reply, Request, Store,
-    append_command, begin_entry,
+    AppliedEntry, Caller, CommandOutcome, ENGINE, Genesis, Options, Rejection, Reply, Request,
+    Store, append_command, begin_entry,
 };
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -35,12 +35,12 @@ impl Fixture {
         Fixture { engine, store }
     }
 
-    pub(super) fn apply_entry(&mut self, entry: &Bytes) -> Applied {
+    pub(super) fn apply_entry(&mut self, entry: &Bytes) -> AppliedEntry {
         let index = LogIndex(self.store.reader().applied().0 + 1);
         self.store.apply(index, TERM, entry)
     }
 
-    pub(super) fn apply(&mut self, requests: Vec<Request>) -> Vec<Answer> {
+    pub(super) fn apply(&mut self, requests: Vec<Request>) -> Vec<CommandOutcome> {
         let mut entry = begin_entry();
         for (count, request) in (1..).zip(requests) {
             let id = ProposalId { member: MemberId(1), boot: 2, count };

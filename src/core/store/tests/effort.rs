@@ -134,7 +134,7 @@ fn no_response_and_no_deletion_is_larger_than_its_estimate() {
         let success = ops.into_iter().flatten().map(|op| pb::RequestOp { request: Some(op) });
         let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
         let estimates = [0, 1000].map(|steps| reader.estimate_within(Operation::Txn(&txn), steps));
-        let before = Cost::done();
+        let before = Cost::thread_total();
         let Ok(Reply::Txn(reply)) = fixture.one(Request::Txn(txn.clone())) else {
             panic!("{txn:?}")
         };

@@ -13,8 +13,8 @@ use super::corners::{Fixture, compact, delete, everything, put};
 use crate::engine::bolt::{self, Writer};
 use crate::engine::{Engine, Memory};
 use crate::store::{
-    ENGINE, FORMAT, Genesis, ImportAs, ImportError, Imported, KeyRange, KeyVersion, Membership,
-    Options, Reader, Request, Store, examine_snapshot, verify_snapshot,
+    ENGINE, FORMAT, Genesis, ImportAs, ImportError, ImportSummary, KeyRange, KeyVersion,
+    Membership, Options, Reader, Request, Store, examine_snapshot, verify_snapshot,
 };
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Revision, Term};
@@ -28,12 +28,16 @@ fn snapshot(reader: &Reader) -> Vec<u8> {
     reader.snapshot(|_| Vec::new()).unwrap()
 }
 
-fn import_into(engine: Arc<dyn Engine>, file: &[u8], import_as: &ImportAs) -> (Store, Imported) {
+fn import_into(
+    engine: Arc<dyn Engine>,
+    file: &[u8],
+    import_as: &ImportAs,
+) -> (Store, ImportSummary) {
     let imported = Store::import(&*engine, Cursor::new(file), import_as).unwrap();
     (Store::open(engine, &Options::default()).unwrap(), imported)
 }
 
-fn import(file: &[u8], import_as: &ImportAs) -> (Store, Imported) {
+fn import(file: &[u8], import_as: &ImportAs) -> (Store, ImportSummary) {
     import_into(Arc::new(Memory::new(ENGINE)), file, import_as)
 }
 
@@ -212,7 +216,7 @@ fn etcd_may_have_promoted_a_learner_without_writing_it_down() {
     let (store, imported) = import(&file, &ImportAs::Member(CLUSTER));
     let membership = Membership { voters: vec![MemberId(31)], learners: vec![MemberId(18)] };
     let expected =
-        Imported { index: LogIndex(9), term: Term(2), membership, revision: 1, versions: 0 };
+        ImportSummary { index: LogIndex(9), term: Term(2), membership, revision: 1, versions: 0 };
     assert_eq!(imported, expected);
     let reader = store.reader();
     assert!(reader.was_removed(MemberId(0xff)) && !reader.is_auth_on());

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 
 use super::corners::{Fixture, compact, delete, put};
 use crate::engine::{Engine as _, Memory};
-use crate::store::rows::stored::Stored;
-use crate::store::schema::{REVISIONS, ROW_BYTES};
-use crate::store::{ENGINE, Growth, Options, PrefixRow, SizeSample, Store, Sums, key_text};
+use crate::store::rows::stored::StoredRow;
+use crate::store::schema::{REVISIONS, ROW_OVERHEAD_BYTES};
+use crate::store::{ENGINE, Growth, Options, PrefixRow, RangeSize, SizeSample, Store, key_text};
 use kat_proto::ids::ClusterId;
 
 /// The largest prefixes of a store with these keys, each with so many bytes.
@@ -78,8 +78,12 @@ fn the_history_is_measured_apart_from_the_live_keys() {
 fn scan(fixture: &Fixture) -> Vec<(Vec<u8>, u64, bool)> {
     let mut rows = Vec::new();
     fixture.engine.scan(REVISIONS, &[], None, &mut |key, row| {
-        let (version, row) = Stored::of(key, row);
-        rows.push((row.body.key.to_vec(), (ROW_BYTES + row.whole_len()) as u64, !version.deleted));
+        let (version, row) = StoredRow::of(key, row);
+        rows.push((
+            row.body.key.to_vec(),
+            (ROW_OVERHEAD_BYTES + row.whole_len()) as u64,
+            !version.deleted,
+        ));
         ControlFlow::Continue(())
     });
     let mut newer = std::collections::BTreeSet::new();
@@ -91,7 +95,7 @@ fn scan(fixture: &Fixture) -> Vec<(Vec<u8>, u64, bool)> {
 fn check_listing(store: &Store, scanned: &[(Vec<u8>, u64, bool)], prefix: &[u8]) {
     let listing = store.reader().list_prefixes(prefix);
     for row in listing.rows.iter().chain([&listing.total]) {
-        let mut sums = Sums::default();
+        let mut sums = RangeSize::default();
         for (key, bytes, is_live) in scanned {
             if *key == row.prefix || !row.is_key && key.starts_with(&row.prefix) {
                 sums.keys += u64::from(*is_live);

@@ -6,8 +6,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::corners::{Fixture, put};
 use crate::store::{
-    AccountChange as Change, Caller, Denied, Options, Rejection, Reply, Request, append_command,
-    begin_entry,
+    AccountChange as Change, AuthRejection, Caller, Options, Rejection, Reply, Request,
+    append_command, begin_entry,
 };
 use kat_proto::authpb::permission::Type;
 use kat_proto::authpb::{Permission, UserAddOptions};
@@ -89,7 +89,7 @@ fn one_key_out_of_reach_keeps_a_user_from_a_lease() {
     let Request::Put(other) = put("z", "") else { unreachable!("it is a put") };
     let root = Caller { user: "root".into(), ..caller.clone() };
     one_as(&mut fixture, &root, Request::Put(pb::PutRequest { lease: 7, ..other })).unwrap();
-    let refused = Err(Rejection::Denied(Denied::PermissionDenied));
+    let refused = Err(Rejection::Denied(AuthRejection::PermissionDenied));
     assert_eq!(one_as(&mut fixture, &caller, puts(1, 7)), refused);
     one_as(&mut fixture, &caller, puts(1, 0)).unwrap();
 }

@@ -16,8 +16,8 @@ use super::import::check_import;
 use super::words::{self, Outcome, Words};
 use crate::engine::{Engine, Memory, Rocks};
 use crate::store::{
-    Applied, Caller, ENGINE, Genesis, KeyRange, Options, Reader, Request, Store, append_command,
-    begin_entry,
+    AppliedEntry, Caller, ENGINE, Genesis, KeyRange, Options, Reader, Request, Store,
+    append_command, begin_entry,
 };
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -117,7 +117,7 @@ impl World {
         self.store().reader()
     }
 
-    fn apply(&mut self, entry: &[u8]) -> Applied {
+    fn apply(&mut self, entry: &[u8]) -> AppliedEntry {
         let entry = Bytes::copy_from_slice(entry);
         self.log.push(entry.clone());
         let index = LogIndex(FIRST.0 + self.log.len() as u64);

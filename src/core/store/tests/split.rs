@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use sha2::{Digest as _, Sha256};
 
 use super::corners::{Fixture, compact, delete, everything, put};
-use crate::engine::{Batch, Engine, Family, Flaw, Memory, Rocks};
+use crate::engine::{Batch, Engine, Family, Memory, Rocks, ScrubError};
 use crate::store::rows::stored::put_joined;
 use crate::store::schema::{REVISIONS, SPLIT_FORMAT, SPLIT_STREAM_FORMAT, VALUES, revision_start};
 use crate::store::{ENGINE, KeyRange, Options, Reader, Request, Store};
@@ -48,7 +48,7 @@ fn seen(reader: &Reader) -> impl PartialEq + use<> {
     let from = Revision(reader.compact_revision().max(1));
     let ranges =
         [("\0", "\0"), ("1", "3")].map(|(key, end)| KeyRange::new(&key.into(), &end.into()));
-    let held = reader.hold(from.0).unwrap();
+    let held = reader.hold_history(from.0).unwrap();
     let histories =
         ranges.map(|it| (reader.history(&it, from, 9000), held.history(&it, from.0, 30_000)));
     (reader.range(&everything()), reader.hash_kv(0), histories)
@@ -195,7 +195,7 @@ fn a_scrub_finds_a_stub_and_a_value_that_differ() {
             batch.delete(VALUES, &key);
         }
         fixture.engine.write(batch);
-        let flaw = Flaw::Damaged(format!("a value of revision {main} is not intact"));
+        let flaw = ScrubError::Damaged(format!("a value of revision {main} is not intact"));
         assert_eq!(fixture.store.reader().scrub(&mut |_| true), Err(flaw), "{place}");
     }
 }

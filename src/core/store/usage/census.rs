@@ -7,26 +7,26 @@
 use std::collections::BTreeMap;
 
 use super::group::{Child, GROUP_BYTES_MAX, child, is_vital};
-use super::sizes::Sums;
+use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
-use crate::store::index::tree::{Held, Tree};
+use crate::store::index::tree::{QuotaBytes, Tree};
 use crate::store::key_range::successor;
 
-const KEYS: u64 = 256;
+const SAMPLED_KEYS: u64 = 256;
 const DEPTH_MAX: usize = 12;
 /// The number of closed sibling prefixes from which further growth closes their parent instead.
 const SIBLINGS_MAX: usize = 3;
 
 /// A function that selects the bytes to compare: live bytes only, or history too.
-pub(super) type Measure = fn(Sums) -> u64;
+pub(super) type Measure = fn(RangeSize) -> u64;
 
 /// The sizes of a store's large prefixes at one time.
 #[derive(Default)]
 pub(super) struct Census {
-    pub(super) total: Sums,
+    pub(super) total: RangeSize,
     /// The groups one level below each prefix.
     children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
-    sums: BTreeMap<Vec<u8>, Sums>,
+    sums: BTreeMap<Vec<u8>, RangeSize>,
     /// The sampled prefixes that the `auto` quota never closes. The census does not descend below
     /// them.
     vital: Vec<Vec<u8>>,
@@ -34,10 +34,10 @@ pub(super) struct Census {
 
 impl Census {
     pub(super) fn of(tree: &Tree<KeyIndex>) -> Census {
-        let total = Sums::of_prefix(tree, &[]);
+        let total = RangeSize::of_prefix(tree, &[]);
         let mut census = Census { total, sums: [(Vec::new(), total)].into(), ..Census::default() };
-        let skips = (0..KEYS).map(|at| (total.bytes() * at / KEYS).cast_signed());
-        for (key, _) in skips.filter_map(|skip| tree.seek(&[], skip, Held::all)) {
+        let skips = (0..SAMPLED_KEYS).map(|at| (total.bytes() * at / SAMPLED_KEYS).cast_signed());
+        for (key, _) in skips.filter_map(|skip| tree.seek(&[], skip, QuotaBytes::all)) {
             census.add(tree, &key.to_vec());
         }
         census
@@ -53,8 +53,8 @@ impl Census {
             };
             if !self.sums.contains_key(prefix) {
                 let sums = match is_last && prefix == key {
-                    true => Sums::of_range(tree, key, Some(&successor(key))),
-                    false => Sums::of_prefix(tree, prefix),
+                    true => RangeSize::of_range(tree, key, Some(&successor(key))),
+                    false => RangeSize::of_prefix(tree, prefix),
                 };
                 self.sums.insert(prefix.to_vec(), sums);
                 self.vital.extend(is_vital(tree, prefix).then(|| prefix.to_vec()));
@@ -73,7 +73,8 @@ impl Census {
     /// Returns a lower bound for the bytes by which `prefix` has grown since the `earlier` census.
     pub(super) fn growth(&self, earlier: &Census, prefix: &[u8], measure: Measure) -> u64 {
         let before = earlier.sums.get(prefix).copied().map(measure);
-        measure(self.sums[prefix]).saturating_sub(before.unwrap_or(earlier.total.bytes() / KEYS))
+        measure(self.sums[prefix])
+            .saturating_sub(before.unwrap_or(earlier.total.bytes() / SAMPLED_KEYS))
     }
 
     /// Descends along the fastest-growing prefixes, and returns the deepest below which the growth

@@ -6,19 +6,19 @@
 use std::fmt::Write as _;
 use std::iter::successors;
 
-use super::sizes::Sums;
+use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
 /// The longest result of [`group_of`], in bytes.
 pub(super) const GROUP_BYTES_MAX: usize = 128;
 /// The prefixes under which kube-apiserver and OpenShift keep their resources.
-const KUBERNETES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 /// The Kubernetes resources in which nodes, controllers and kube-apiservers record their
 /// heartbeats.
 const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
 /// Keys that kube-apiserver writes at its start, which show its `--etcd-prefix`.
-const LANDMARKS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
+const APISERVER_MARKER_KEYS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
 
 /// Returns the group of a key, or of the first key of a range: a Kubernetes resource, or up to two
 /// parts without the last one. It has at most 128 bytes.
@@ -66,8 +66,8 @@ pub(super) fn is_kubernetes(key: &[u8]) -> bool {
 /// of Kubernetes under any `--etcd-prefix` of up to three parts.
 pub(super) fn is_vital(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
     let is_root = |root: &[u8]| {
-        let exists = |name: &&[u8]| Sums::of_prefix(tree, &[root, name].concat()).keys > 0;
-        KUBERNETES.contains(&root) || LANDMARKS.iter().any(exists)
+        let exists = |name: &&[u8]| RangeSize::of_prefix(tree, &[root, name].concat()).keys > 0;
+        KUBERNETES_ROOTS.contains(&root) || APISERVER_MARKER_KEYS.iter().any(exists)
     };
     let is_lease =
         |(root, rest): (_, &[u8])| LEASES.iter().any(|it| rest.starts_with(it)) && is_root(root);
@@ -78,7 +78,7 @@ pub(super) fn is_vital(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
 }
 
 fn root_end(key: &[u8]) -> Option<usize> {
-    KUBERNETES.iter().find(|root| key.starts_with(root)).map(|root| root.len())
+    KUBERNETES_ROOTS.iter().find(|root| key.starts_with(root)).map(|root| root.len())
 }
 
 /// Returns the end of the Kubernetes resource name that begins at `root`. The name has two parts if

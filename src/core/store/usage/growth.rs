@@ -6,8 +6,8 @@
 //! bounds. Otherwise it lies between the sizes of the next smaller and the next larger range.
 
 use super::listing::{PrefixRow, list, overview, walk};
-use super::sizes::Sums;
-use crate::store::index::tree::Held;
+use super::sizes::RangeSize;
+use crate::store::index::tree::QuotaBytes;
 use crate::store::key_range::successor;
 use crate::store::reader::Reader;
 
@@ -51,7 +51,7 @@ impl SizeSample {
             add(&row.prefix);
             add(&row.end().unwrap_or_default());
         }
-        walk(&shared, &[], STEPS, Held::all, |_, key, _| {
+        walk(&shared, &[], STEPS, QuotaBytes::all, |_, key, _| {
             let next = successor(key);
             add(key);
             add(&next);
@@ -64,7 +64,7 @@ impl SizeSample {
         for (at, key) in keys.iter().enumerate() {
             before.push(total);
             let end = keys.get(at + 1).map(|end| &**end);
-            total += Sums::of_range(shared.state.read().keyspace.tree(), key, end).bytes();
+            total += RangeSize::of_range(shared.state.read().keyspace.tree(), key, end).bytes();
         }
         SizeSample { points: keys.into_iter().zip(before).collect(), total }
     }

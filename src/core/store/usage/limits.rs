@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering;
 use prost::Message as _;
 
 use super::group::{is_vital, key_text};
-use super::policy::Policy;
+use super::policy::QuotaPolicy;
 use super::quotas::PrefixQuotas;
-use super::sizes::Sums;
+use super::sizes::RangeSize;
 use crate::store::command::Request;
 use crate::store::reader::Reader;
-use crate::store::schema::ROW_BYTES;
-use crate::store::txn::Decided;
-use crate::store::view::{Shared, State};
+use crate::store::schema::ROW_OVERHEAD_BYTES;
+use crate::store::txn::EvaluatedTxn;
+use crate::store::view::{SharedStore, State};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
@@ -124,13 +124,13 @@ impl Reader {
     /// compares, which may read many keys.
     pub fn txn_exceeds_prefix_quota(&self, txn: &TxnRequest) -> Option<OverQuota> {
         let view = self.view(0).ok()?;
-        check(view.shared(), &Decided::new(view.source(), txn).ok()?.puts())
+        check(view.shared(), &EvaluatedTxn::new(view.source(), txn).ok()?.puts())
     }
 }
 
-impl Shared {
+impl SharedStore {
     /// Replaces this member's prefix quota policy.
-    pub(crate) fn set_policy(&self, policy: Policy) {
+    pub(crate) fn set_policy(&self, policy: QuotaPolicy) {
         let mut current = self.policy.write();
         self.has_policy.store(!policy.quotas.is_off(), Ordering::Relaxed);
         *current = policy;
@@ -141,7 +141,7 @@ impl Shared {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
             let (mut policy, state) = (self.policy.write(), self.state.read());
             let quota = self.quota.load(Ordering::Relaxed).max(0).unsigned_abs();
-            policy.review(state.keyspace.tree(), state.in_use().unsigned_abs(), quota);
+            policy.review(state.keyspace.tree(), state.bytes_in_use().unsigned_abs(), quota);
         }
     }
 }
@@ -156,19 +156,19 @@ struct Limit<'a> {
 }
 
 impl Limit<'_> {
-    fn covers(self, shared: &Shared, put: &PutRequest) -> bool {
+    fn covers(self, shared: &SharedStore, put: &PutRequest) -> bool {
         put.key.starts_with(self.prefix)
             && !(self.is_auto && is_vital(shared.state.read().keyspace.tree(), &put.key))
     }
 
     fn state(self, state: &State) -> QuotaState {
         let Limit { prefix, quota, is_auto, is_frozen } = self;
-        let live = Sums::of_prefix(state.keyspace.tree(), prefix).live;
+        let live = RangeSize::of_prefix(state.keyspace.tree(), prefix).live;
         QuotaState { prefix: prefix.to_vec(), live, quota, is_auto, is_frozen }
     }
 }
 
-fn limits(policy: &Policy) -> impl Iterator<Item = Limit<'_>> {
+fn limits(policy: &QuotaPolicy) -> impl Iterator<Item = Limit<'_>> {
     let given = policy.quotas.prefixes.iter().map(|it| (it, false));
     given.chain(policy.closed().map(|it| (it, true))).map(|((prefix, quota), is_auto)| Limit {
         prefix,
@@ -188,7 +188,7 @@ fn all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
     }
 }
 
-fn check(shared: &Shared, puts: &[&PutRequest]) -> Option<OverQuota> {
+fn check(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
     let policy = shared.policy.read();
     let mut concerned =
         limits(&policy).filter(|limit| puts.iter().any(|put| limit.covers(shared, put)));
@@ -213,7 +213,7 @@ fn effect(state: &State, put: &PutRequest) -> (bool, u64) {
         // Such a put keeps its value, or it fails because the key is missing.
         _ if put.ignore_value => (false, 0),
         None if put.ignore_lease => (false, 0),
-        None => (true, (ROW_BYTES + kv.encoded_len()) as u64),
+        None => (true, (ROW_OVERHEAD_BYTES + kv.encoded_len()) as u64),
         Some(index) => {
             (kv.create_revision, kv.mod_revision) = (index.create_revision, index.latest().main);
             (kv.version, kv.lease) = (index.version, index.lease());

@@ -1,21 +1,21 @@
 //! [`Listing`]: the groups below a prefix with their sizes, and the keys with the longest history.
 //!
 //! A walk goes from group to group, and each step takes a few descents of the tree under a short
-//! lock. After [`STEPS`] groups, each step also skips `1 / STEPS` of all bytes. So a walk ends
-//! after twice as many steps, and misses only groups that are smaller than that share.
+//! lock. After [`LISTING_STEPS`] groups, each step also skips `1 / STEPS` of all bytes. So a walk
+//! ends after twice as many steps, and misses only groups that are smaller than that share.
 
 use std::cmp::Reverse;
 
 use super::group::{Child, child, is_kubernetes, prefix_end};
-use super::sizes::{FIRST_KEY, Sums};
+use super::sizes::{FIRST_KEY, RangeSize};
 use crate::store::index::key::KeyIndex;
-use crate::store::index::tree::{Held, Stamped as _, Tree};
+use crate::store::index::tree::{QuotaBytes, Tree, TreeValue as _};
 use crate::store::key_range::successor;
 use crate::store::reader::Reader;
-use crate::store::view::Shared;
+use crate::store::view::SharedStore;
 
 /// The number of groups that a walk visits one by one, before it begins to skip small groups.
-const STEPS: i64 = 1024;
+const LISTING_STEPS: i64 = 1024;
 /// The most bytes of a key, after the prefix, by which keys are grouped. This bounds the memory.
 const NAME_BYTES_MAX: usize = 256;
 /// The number of largest groups that the overview may replace by their children. A group is
@@ -24,7 +24,7 @@ const SPLIT_ROWS: usize = 8;
 const SPLIT_STEPS: i64 = 128;
 /// The number of old versions from which a key's history counts as long. A history with a tenth of
 /// the prefix's bytes counts as long too.
-const LONG_VERSIONS: u64 = 10;
+const LONG_HISTORY_VERSIONS_MIN: u64 = 10;
 
 /// One row of a size listing: all keys with a prefix, or a single key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct PrefixRow {
     /// Whether the row is a single key, without the longer keys that begin with it.
     pub is_key: bool,
     /// The number and size of the row's keys.
-    pub sums: Sums,
+    pub sums: RangeSize,
 }
 
 impl PrefixRow {
@@ -73,15 +73,16 @@ impl Reader {
     pub fn list_prefixes(&self, prefix: &[u8]) -> Listing {
         let shared = self.shared();
         if prefix.is_empty() {
-            return overview(&shared, STEPS);
+            return overview(&shared, LISTING_STEPS);
         }
-        let mut listing = list(&shared, prefix, STEPS);
+        let mut listing = list(&shared, prefix, LISTING_STEPS);
         // A single group that holds all keys says nothing, so list the level below it.
         if let [only] = &listing.rows[..]
             && !only.is_key
             && !matches!(child(&only.prefix, prefix.len()), Child::Part(_))
         {
-            listing = Listing { total: listing.total, ..list(&shared, &only.prefix, STEPS) };
+            listing =
+                Listing { total: listing.total, ..list(&shared, &only.prefix, LISTING_STEPS) };
         }
         listing
     }
@@ -95,16 +96,16 @@ impl Reader {
             found.push(LongHistory { key: name, versions, bytes: bytes.unsigned_abs() });
             Some(successor(key).into())
         };
-        let (total, _) = walk(&self.shared(), prefix, STEPS, |held| held.history, visit);
+        let (total, _) = walk(&self.shared(), prefix, LISTING_STEPS, |held| held.history, visit);
         let is_heavy = |it: &LongHistory| it.versions > 2 && it.bytes >= total.bytes() / 10;
-        found.retain(|it| it.versions >= LONG_VERSIONS || is_heavy(it));
+        found.retain(|it| it.versions >= LONG_HISTORY_VERSIONS_MIN || is_heavy(it));
         found.sort_by_key(|it| Reverse(it.bytes));
         found
     }
 }
 
 /// Lists the groups of the whole store.
-pub(super) fn overview(shared: &Shared, steps: i64) -> Listing {
+pub(super) fn overview(shared: &SharedStore, steps: i64) -> Listing {
     let mut listing = list(shared, &[], steps);
     for (place, row) in std::mem::take(&mut listing.rows).into_iter().enumerate() {
         let may_split = place < SPLIT_ROWS && !row.is_key && !is_kubernetes(&row.prefix);
@@ -124,7 +125,7 @@ pub(super) fn overview(shared: &Shared, steps: i64) -> Listing {
 }
 
 /// Lists the groups one level below a prefix.
-pub(super) fn list(shared: &Shared, prefix: &[u8], steps: i64) -> Listing {
+pub(super) fn list(shared: &SharedStore, prefix: &[u8], steps: i64) -> Listing {
     let mut rows: Vec<PrefixRow> = Vec::new();
     let visit = |tree: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
         let row = row_of(tree, prefix.len(), key, index);
@@ -134,7 +135,7 @@ pub(super) fn list(shared: &Shared, prefix: &[u8], steps: i64) -> Listing {
         rows.push(row);
         end
     };
-    let (sums, is_complete) = walk(shared, prefix, steps, Held::all, visit);
+    let (sums, is_complete) = walk(shared, prefix, steps, QuotaBytes::all, visit);
     rows.sort_by_key(|row| Reverse(row.sums.bytes()));
     Listing { total: PrefixRow { prefix: prefix.to_vec(), is_key: false, sums }, rows, is_complete }
 }
@@ -144,11 +145,11 @@ fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> P
     let group = |prefix: &[u8]| PrefixRow {
         prefix: prefix.to_vec(),
         is_key: false,
-        sums: Sums::of_prefix(tree, prefix),
+        sums: RangeSize::of_prefix(tree, prefix),
     };
-    let Held { live, history } = index.held();
+    let QuotaBytes { live, history } = index.held();
     let (live, history) = (live.unsigned_abs(), history.unsigned_abs());
-    let own = Sums { keys: index.is_alive().into(), live, history };
+    let own = RangeSize { keys: index.is_alive().into(), live, history };
     let name = &key[..key.len().min(from + NAME_BYTES_MAX)];
     let shared = match child(name, from) {
         Child::Part(part) => return group(part),
@@ -164,14 +165,14 @@ fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> P
 /// Visits keys below a prefix that have some of the measured bytes. `visit` returns the key at
 /// which the walk continues. Returns the sums of the prefix, and whether nothing was skipped.
 pub(super) fn walk(
-    shared: &Shared,
+    shared: &SharedStore,
     prefix: &[u8],
     steps: i64,
-    measure: fn(Held) -> i64,
+    measure: fn(QuotaBytes) -> i64,
     mut visit: impl FnMut(&Tree<KeyIndex>, &[u8], &KeyIndex) -> Option<Vec<u8>>,
-) -> (Sums, bool) {
-    let total = Sums::of_prefix(shared.state.read().keyspace.tree(), prefix);
-    let held = Held { live: total.live.cast_signed(), history: total.history.cast_signed() };
+) -> (RangeSize, bool) {
+    let total = RangeSize::of_prefix(shared.state.read().keyspace.tree(), prefix);
+    let held = QuotaBytes { live: total.live.cast_signed(), history: total.history.cast_signed() };
     let mut from = prefix.max(FIRST_KEY).to_vec();
     for step in 0..=2 * steps {
         let skip = if step <= steps { 0 } else { measure(held) / steps };

@@ -1,4 +1,4 @@
-//! [`Policy`]: the quotas of a member, and the prefixes that `auto` has closed.
+//! [`QuotaPolicy`]: the quotas of a member, and the prefixes that `auto` has closed.
 //!
 //! The applier reviews the prefixes whenever the store has changed by a small step. So `auto`
 //! keeps up with any rate of writes, needs no clock, and decides alike on members with the same
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use super::census::{Census, Measure};
 use super::group::is_vital;
 use super::quotas::PrefixQuotas;
-use super::sizes::Sums;
+use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
@@ -45,11 +45,11 @@ const FREEZE_PERCENT: u64 = 95;
 /// is still unclear: the first below `FREEZE_PERCENT`, and the second from there on.
 const DECIDE_PERCENT: [u64; 2] = [91, 97];
 /// `auto` reviews the prefixes whenever the store's size has changed by `1 / STEPS` of the quota.
-const STEPS: u64 = 400;
+const REVIEWS_PER_QUOTA: u64 = 400;
 
 /// A member's configured prefix quotas, and the state of the `auto` quota.
 #[derive(Clone, Default)]
-pub(crate) struct Policy {
+pub(crate) struct QuotaPolicy {
     pub(super) quotas: PrefixQuotas,
     /// Whether the store is beyond `FREEZE_PERCENT`.
     pub(super) is_frozen: bool,
@@ -69,12 +69,12 @@ struct Trend {
     closed: Vec<(Vec<u8>, u64)>,
 }
 
-impl Policy {
+impl QuotaPolicy {
     /// Returns a copy of the policy with new `quotas`. The decisions of `auto` stay while it stays
     /// on.
-    pub(super) fn with(&self, quotas: PrefixQuotas) -> Policy {
-        let kept = if quotas.is_auto { self.clone() } else { Policy::default() };
-        Policy { quotas, ..kept }
+    pub(super) fn with(&self, quotas: PrefixQuotas) -> QuotaPolicy {
+        let kept = if quotas.is_auto { self.clone() } else { QuotaPolicy::default() };
+        QuotaPolicy { quotas, ..kept }
     }
 
     /// The prefixes that `auto` has closed, with their live bytes at that time.
@@ -90,24 +90,26 @@ impl Policy {
         if !self.is_frozen {
             self.all.closed.clear();
             self.live.closed.retain(|(prefix, live)| {
-                OPEN_PERCENT < percent && live - live / 4 < Sums::of_prefix(tree, prefix).live
+                OPEN_PERCENT < percent && live - live / 4 < RangeSize::of_prefix(tree, prefix).live
             });
         }
         if percent < WATCH_PERCENT {
             (self.live.marks, self.all.marks) = (None, None);
-        } else if quota / STEPS < size.abs_diff(self.reviewed.0) {
+        } else if quota / REVIEWS_PER_QUOTA < size.abs_diff(self.reviewed.0) {
             let (now, live): (_, Measure) = (Arc::new(Census::of(tree)), |sums| sums.live);
             let can_wait = percent < DECIDE_PERCENT[usize::from(self.is_frozen)];
             let since = self.live.advance(&now, live, quota / 50);
             if CLOSE_PERCENT <= percent
                 && let Some(prefix) =
-                    since.and_then(|it| self.culprit(tree, &it, &now, live, can_wait))
+                    since.and_then(|it| self.prefix_to_close(tree, &it, &now, live, can_wait))
             {
                 self.live.close(tree, prefix, &now);
             }
-            let since = self.all.advance(&now, Sums::bytes, quota / 100).filter(|_| self.is_frozen);
+            let since =
+                self.all.advance(&now, RangeSize::bytes, quota / 100).filter(|_| self.is_frozen);
             while let Some(since) = &since
-                && let Some(prefix) = self.culprit(tree, since, &now, Sums::bytes, can_wait)
+                && let Some(prefix) =
+                    self.prefix_to_close(tree, since, &now, RangeSize::bytes, can_wait)
             {
                 self.all.close(tree, prefix, &now);
                 if can_wait {
@@ -122,7 +124,7 @@ impl Policy {
 
     /// Returns the open prefix that has grown most since a census, if it still grows, and if the
     /// measured bytes are at least half of the store's growth.
-    fn culprit<'a>(
+    fn prefix_to_close<'a>(
         &self,
         tree: &Tree<KeyIndex>,
         since: &Census,
@@ -132,7 +134,8 @@ impl Policy {
     ) -> Option<&'a [u8]> {
         let closed: Vec<_> = self.closed().map(|(prefix, _)| &prefix[..]).collect();
         let (prefix, last) = (now.growing(since, measure, &closed, can_wait), &self.reviewed.1);
-        let is_cause = now.growth(since, &[], Sums::bytes) / 2 <= now.growth(since, &[], measure);
+        let is_cause =
+            now.growth(since, &[], RangeSize::bytes) / 2 <= now.growth(since, &[], measure);
         let still_grows = now.growth(last, &[], measure) / 10 < now.growth(last, prefix, measure);
         let is_open = !prefix.is_empty() && !closed.iter().any(|it| prefix.starts_with(it));
         (is_cause && still_grows && is_open && !is_vital(tree, prefix)).then_some(prefix)
@@ -157,7 +160,7 @@ impl Trend {
     /// prefix.
     fn close(&mut self, tree: &Tree<KeyIndex>, prefix: &[u8], now: &Arc<Census>) {
         self.closed.retain(|(closed, _)| !closed.starts_with(prefix));
-        self.closed.push((prefix.to_vec(), Sums::of_prefix(tree, prefix).live));
+        self.closed.push((prefix.to_vec(), RangeSize::of_prefix(tree, prefix).live));
         self.marks = Some([now, now].map(Arc::clone));
     }
 }

@@ -11,7 +11,7 @@ const AUTO: &str = "auto";
 const OFF: [&str; 2] = ["off", "none"];
 /// The characters trimmed from a setting: quotes, which environment files pass on, and invisible
 /// marks of copied text.
-const WRAPPERS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
+const TRIMMED_CHARS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
 const SEPARATORS: [char; 3] = [',', ';', '\n'];
 /// The units of a size, in which case is ignored. The final `B` is optional, as in Kubernetes.
 const UNITS: [(&str, u64); 9] = [
@@ -139,7 +139,7 @@ fn mistake(written: &str) -> Option<&str> {
 
 /// Removes the spaces and quotes around the value of a setting.
 pub fn unquoted(text: &str) -> &str {
-    text.trim_matches(|it: char| it.is_whitespace() || WRAPPERS.contains(&it))
+    text.trim_matches(|it: char| it.is_whitespace() || TRIMMED_CHARS.contains(&it))
 }
 
 impl fmt::Display for PrefixQuotas {
@@ -150,7 +150,10 @@ impl fmt::Display for PrefixQuotas {
             let is_special = |at, it: char| {
                 let is_suspect =
                     is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
-                is_suspect || ",;=*".contains(it) || it.is_whitespace() || WRAPPERS.contains(&it)
+                is_suspect
+                    || ",;=*".contains(it)
+                    || it.is_whitespace()
+                    || TRIMMED_CHARS.contains(&it)
             };
             let escape = |(at, letter): (usize, char)| match is_special(at, letter) {
                 true => letter.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),

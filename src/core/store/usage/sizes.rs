@@ -1,8 +1,8 @@
-//! [`Sums`]: the size of a range of keys.
+//! [`RangeSize`]: the size of a range of keys.
 
 use super::group::prefix_end;
 use crate::store::index::key::KeyIndex;
-use crate::store::index::tree::{Held, Tree};
+use crate::store::index::tree::{QuotaBytes, Tree};
 
 /// The first key that a client can write. A restore that raises the revision leaves a row with the
 /// empty key before it.
@@ -10,7 +10,7 @@ pub(super) const FIRST_KEY: &[u8] = &[0];
 
 /// The number of keys in a range, and the bytes that they count against the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct RangeSize {
     /// The number of live keys.
     pub keys: u64,
     /// The bytes of the live keys' newest versions.
@@ -19,18 +19,18 @@ pub struct Sums {
     pub history: u64,
 }
 
-impl Sums {
+impl RangeSize {
     /// Returns the live bytes plus the history bytes.
     pub fn bytes(self) -> u64 {
         self.live + self.history
     }
 
-    pub(super) fn of_range(tree: &Tree<KeyIndex>, from: &[u8], to: Option<&[u8]>) -> Sums {
-        let (keys, Held { live, history }) = tree.sum(from.max(FIRST_KEY), to);
-        Sums { keys: keys as u64, live: live.unsigned_abs(), history: history.unsigned_abs() }
+    pub(super) fn of_range(tree: &Tree<KeyIndex>, from: &[u8], to: Option<&[u8]>) -> RangeSize {
+        let (keys, QuotaBytes { live, history }) = tree.sum(from.max(FIRST_KEY), to);
+        RangeSize { keys: keys as u64, live: live.unsigned_abs(), history: history.unsigned_abs() }
     }
 
-    pub(super) fn of_prefix(tree: &Tree<KeyIndex>, prefix: &[u8]) -> Sums {
-        Sums::of_range(tree, prefix, prefix_end(prefix).as_deref())
+    pub(super) fn of_prefix(tree: &Tree<KeyIndex>, prefix: &[u8]) -> RangeSize {
+        RangeSize::of_range(tree, prefix, prefix_end(prefix).as_deref())
     }
 }

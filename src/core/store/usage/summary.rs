@@ -7,12 +7,12 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 
 use super::listing::PrefixRow;
-use super::sizes::Sums;
+use super::sizes::RangeSize;
 use crate::store::reader::Reader;
-use crate::store::schema::ROW_BYTES;
+use crate::store::schema::ROW_OVERHEAD_BYTES;
 
 /// The number of largest prefixes that a summary lists.
-const LARGEST: usize = 3;
+const SUMMARY_PREFIXES_MAX: usize = 3;
 
 /// A summary of what fills a store: live keys or history, and below which prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,14 +45,14 @@ impl Reader {
     /// Returns the bytes that a compaction at the newest revision frees, without listing prefixes.
     #[doc(hidden)]
     pub fn history_bytes(&self) -> u64 {
-        Sums::of_prefix(self.shared().state.read().keyspace.tree(), &[]).history
+        RangeSize::of_prefix(self.shared().state.read().keyspace.tree(), &[]).history
     }
 
     /// The largest prefixes, and the size of the history.
     #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let mut listing = self.list_prefixes(&[]);
-        let Sums { live: live_bytes, history: history_bytes, .. } = listing.total.sums;
+        let RangeSize { live: live_bytes, history: history_bytes, .. } = listing.total.sums;
         let keys = self.long_histories(&[]).into_iter().map(|it| (it.key, it.bytes));
         let groups = listing.rows.iter().map(|row| (row.prefix.clone(), row.sums.history));
         let most = keys.chain(groups).find(|(_, bytes)| *bytes > history_bytes / 2);
@@ -61,9 +61,9 @@ impl Reader {
         listing.rows.sort_by_key(|row| Reverse(row.sums.live));
         let size = |PrefixRow { prefix, sums, .. }| PrefixSize {
             prefix: prefix.into(),
-            bytes: sums.live - sums.keys * ROW_BYTES as u64,
+            bytes: sums.live - sums.keys * ROW_OVERHEAD_BYTES as u64,
         };
-        let largest = listing.rows.into_iter().take(LARGEST).map(size).collect();
+        let largest = listing.rows.into_iter().take(SUMMARY_PREFIXES_MAX).map(size).collect();
         Usage { largest, live_bytes, history_bytes, history_prefix }
     }
 }

@@ -46,7 +46,8 @@ fn zip(name: &str, bytes: &[u8]) -> Vec<u8> {
 
 fn unpack(mut input: impl Read) -> Result<(Vec<u8>, Option<String>), UnpackError> {
     let (directories, progress) = ([std::env::temp_dir()], Progress::default());
-    let Unpacked { file, name } = Unpacker::new(&directories, &progress).stream(&mut input, 0)?;
+    let UnpackedSnapshot { file, name } =
+        Unpacker::new(&directories, &progress).stream(&mut input, 0)?;
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
     file.read_exact_at(&mut bytes, 0).unwrap();
     Ok((bytes, name))

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use super::{Paths, choose, not_created};
-use kat_server::config::{Config, Inputs, Invalid, Override, Purpose, load};
+use kat_server::config::{Config, Inputs, InvalidConfig, Override, Purpose, load};
 
 /// A temporary directory as a machine: `sys` has the system's directories, `home` the user's.
 struct Machine {
@@ -62,7 +62,7 @@ impl Machine {
         load(&inputs).unwrap()
     }
 
-    fn choose(&self, purpose: Purpose, sets: &[&str]) -> Result<Paths, Invalid> {
+    fn choose(&self, purpose: Purpose, sets: &[&str]) -> Result<Paths, InvalidConfig> {
         choose(&self.config(purpose, sets), purpose, &self.environment)
     }
 

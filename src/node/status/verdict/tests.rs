@@ -51,7 +51,7 @@ fn facts(row: &mut Row) -> &mut NodeFacts {
     row.node.facts.as_mut().unwrap()
 }
 
-fn judge(rows: &[Row], setup: Setup, is_compatible: bool) -> Verdict {
+fn judge(rows: &[Row], setup: ClusterSetup, is_compatible: bool) -> Verdict {
     let (now, rows) = (Timestamp::from_second(NOW).unwrap(), rows.to_vec());
     let survey = Survey { cluster: "c1".to_owned(), now, is_compatible, rows };
     crate::judge(survey, setup, "c1".to_owned(), "c1".to_owned())
@@ -87,7 +87,8 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
         changed(&|it| (it.snapshot_room_bytes, it.snapshot_bytes) = (Some(1), 100)),
         changed(&|it| it.certificate_ends = Timestamp::from_second(NOW - 1).ok()),
     ] {
-        let [nodes, members] = [Setup::Nodes, Setup::Members].map(|it| judge(&rows, it, false));
+        let [nodes, members] =
+            [ClusterSetup::Nodes, ClusterSetup::Members].map(|it| judge(&rows, it, false));
         assert_eq!((&nodes.summary, nodes.tolerates), (&members.summary, members.tolerates));
         assert_eq!(nodes.problems.len(), members.problems.len());
         assert!(!members.problems.is_empty(), "{}", members.summary);
@@ -118,7 +119,7 @@ fn the_removal_of_a_member_that_never_started_is_advised_only_with_a_quorum() {
         (vec![member(0xa), member(0xb), member(0xc), added.clone()], true),
         (vec![alone, added], false),
     ] {
-        let verdict = judge(&rows, Setup::Members, false);
+        let verdict = judge(&rows, ClusterSetup::Members, false);
         assert_eq!(verdict.has_quorum, has_quorum);
         let problem = verdict.problems.iter().find(|it| it.text.contains("never started")).unwrap();
         assert!(problem.fix.starts_with("start it"), "{problem:?}");
@@ -128,7 +129,7 @@ fn the_removal_of_a_member_that_never_started_is_advised_only_with_a_quorum() {
 
 #[test]
 fn a_migration_shows_the_programs_and_the_way_back() {
-    let before = judge(&[stock(0xa), stock(0xb), stock(0xc)], Setup::EtcdApi, true);
+    let before = judge(&[stock(0xa), stock(0xb), stock(0xc)], ClusterSetup::EtcdApi, true);
     assert_eq!(before.summary, "OK: 3 of 3 voters up, tolerates 1 more failure");
     assert_eq!(
         lines(&before),
@@ -140,7 +141,7 @@ fn a_migration_shows_the_programs_and_the_way_back() {
     let mut closed = member(0xb);
     closed.extra.is_way_back_closed = Some(true);
     let rows = [member(0xa), closed.clone(), stock(0xc), down(0xd)];
-    let during = judge(&rows, Setup::Members, true);
+    let during = judge(&rows, ClusterSetup::Members, true);
     assert_eq!(
         lines(&during)[..2],
         [
@@ -156,8 +157,8 @@ fn a_migration_shows_the_programs_and_the_way_back() {
     assert_eq!(json!(Verdict::deserialize(&json).unwrap()), json);
     let released = json!(ClusterStatus::deserialize(&json).unwrap());
     assert_eq!(Verdict::deserialize(&released).unwrap().summary, during.summary);
-    assert_eq!(judge(&[closed], Setup::Members, false).migration, Some(Phase::Finished));
-    assert_eq!(judge(&[member(0xa)], Setup::Members, false).migration, None);
+    assert_eq!(judge(&[closed], ClusterSetup::Members, false).migration, Some(Phase::Finished));
+    assert_eq!(judge(&[member(0xa)], ClusterSetup::Members, false).migration, None);
 }
 
 #[test]
@@ -165,7 +166,7 @@ fn a_stock_member_that_was_not_checked_does_not_count() {
     let mut unchecked = stock(0xc);
     (unchecked.node.facts, unchecked.node.fault) = (None, Some(Fault::Unreachable));
     unchecked.extra.notes.fact(UNCHECKED, &"http://c:2379: timed out");
-    let status = judge(&[member(0xa), member(0xb), unchecked], Setup::Members, true);
+    let status = judge(&[member(0xa), member(0xb), unchecked], ClusterSetup::Members, true);
     assert_eq!((status.health, status.voters_up, status.tolerates), (Health::Degraded, 2, 0));
     assert!(
         status.summary.ends_with("client port: http://c:2379: timed out"),
@@ -178,7 +179,7 @@ fn a_stock_member_that_was_not_checked_does_not_count() {
 fn what_etcds_api_does_not_show_is_not_taken_for_a_fault_or_for_health() {
     let mut old = stock(0xa);
     facts(&mut old).quota_bytes = 0;
-    let verdict = judge(&[old, down(0xb), down(0xc)], Setup::EtcdApi, true);
+    let verdict = judge(&[old, down(0xb), down(0xc)], ClusterSetup::EtcdApi, true);
     assert_eq!(lines(&verdict)[1], "Unchecked: the quota of a: etcd reports it from 3.6 on");
     let Verdict { has_quorum, voters_up, problems, summary, .. } = verdict;
     assert!(summary.ends_with("more voters run than answer here"), "{summary}");
@@ -210,9 +211,9 @@ fn hidden_names_do_not_change_the_health() {
         change(&mut row);
         let (now, rows) = (Timestamp::from_second(NOW).unwrap(), vec![row]);
         let mut survey = Survey { cluster: "c1".to_owned(), now, is_compatible: false, rows };
-        let shown = json!(judge(&survey.rows, Setup::Nodes, false));
+        let shown = json!(judge(&survey.rows, ClusterSetup::Nodes, false));
         survey.hide_names();
-        let hidden = json!(judge(&survey.rows, Setup::Nodes, false));
+        let hidden = json!(judge(&survey.rows, ClusterSetup::Nodes, false));
         assert!(shown["health"] == "degraded" && shown.to_string().contains("secret"), "{shown}");
         let has_name = ["secret", "10.0.0.5"].iter().any(|it| hidden.to_string().contains(it));
         assert!(hidden["health"] == "degraded" && !has_name, "{hidden}");
@@ -226,7 +227,7 @@ fn the_notes_of_the_members_join_the_verdict() {
         row.extra.notes.line("Scrub", format!("{age} ago"));
         row.extra.notes.problem(Health::Degraded, "/a/ is closed", "delete keys");
     }
-    let verdict = judge(&rows, Setup::Members, false);
+    let verdict = judge(&rows, ClusterSetup::Members, false);
     let no_backups =
         "Backups: none: no member saves snapshots or writes an archive (docs/backups.md)";
     assert_eq!(lines(&verdict), ["Scrub: a 1h ago, b 2h ago", no_backups]);
@@ -247,7 +248,7 @@ fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
             row.extra.notes.certificates.push(certificate);
             row
         });
-        let status = judge(&rows, Setup::Members, false);
+        let status = judge(&rows, ClusterSetup::Members, false);
         (status.health, status.problems.iter().map(|it| &*it.text).collect::<Vec<_>>().join("|"))
     };
     let text = |when: &str| format!("the client certificate of api at 10.0.0.5 {when}");
@@ -268,11 +269,11 @@ fn quotas_that_differ_are_a_notice_that_names_the_members() {
         row
     };
     let rows = [with(0xa, "/q/=1MiB", false), stock(0xb), with(0xc, "/q/=10KiB", true)];
-    let status = judge(&rows, Setup::Members, true);
+    let status = judge(&rows, ClusterSetup::Members, true);
     let text = "differ: /q/=10KiB on c (has closed /q/); /q/=1MiB on a; none on b";
     assert!(status.health == Health::Ok && status.problems[0].text.ends_with(text), "{status:?}");
     let rows = [with(0xa, "/q/=1B,/r/=2B", true), with(0xb, "/r/=2B,/q/=1B", false), down(0xc)];
-    assert_eq!(judge(&rows, Setup::Members, false).problems.len(), 1);
+    assert_eq!(judge(&rows, ClusterSetup::Members, false).problems.len(), 1);
 }
 
 /// Applies the fix to the sizes of a store with a quota of 100 MB.
@@ -284,7 +285,7 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
         (it.store_bytes, it.quota_bytes) = (99_000_000, 100_000_000);
         it.snapshot_bytes = (live + history) * 1_000_000;
         it.history = Some(LargePrefix { prefix: String::new(), bytes: history * 1_000_000 });
-        let fix = judge(&[row], Setup::Members, false).problems.remove(0).fix;
+        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix;
         let in_use = if fix.contains("etcdctl compact") { live } else { live + history };
         let total = if fix.contains("etcdctl defrag") { in_use } else { 99 };
         let raises = ["--quota-backend-bytes=198", "ETCD_QUOTA_BACKEND_BYTES", "--config-file"]
@@ -310,7 +311,7 @@ fn no_fix_of_another_alarm_clears_the_alarm_corrupt() {
     for mut row in [full_of_history(), short, member(0xa)] {
         for (kind, disarms) in [("NOSPACE", true), ("UNKNOWN", true), ("CORRUPT", false)] {
             facts(&mut row).alarms.push(Alarm { kind: kind.to_owned(), member: "a".to_owned() });
-            let found = judge(std::slice::from_ref(&row), Setup::Members, false).problems;
+            let found = judge(std::slice::from_ref(&row), ClusterSetup::Members, false).problems;
             assert!(found.iter().all(|it| it.fix.contains("alarm disarm") == disarms), "{found:?}");
         }
     }
@@ -321,7 +322,7 @@ fn the_advice_to_compact_says_what_cannot_be_restored_afterwards() {
     let warnings = |archive: Option<serde_json::Value>| {
         let mut row = full_of_history();
         archive.iter().for_each(|it| row.extra.notes.fact("archive", it));
-        let fix = judge(&[row], Setup::Members, false).problems.remove(0).fix;
+        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix;
         ["undone", "gap"].map(|word| fix.contains(word))
     };
     assert_eq!(warnings(None), [true, false]);

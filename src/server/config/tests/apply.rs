@@ -4,9 +4,11 @@ use serde_json::{Map, Value as Json, json};
 
 use super::case::{file, read};
 use crate::config::inputs::Inputs;
-use crate::config::{Changes, Effect, Invalid, Purpose, Spec, Wanted, differences};
+use crate::config::{
+    ChangeTiming, Changes, DesiredFields, InvalidConfig, Purpose, Spec, differences,
+};
 
-fn compare(spec: &str) -> Result<(Changes, Spec), Invalid> {
+fn compare(spec: &str) -> Result<(Changes, Spec), InvalidConfig> {
     let look = Inputs { purpose: Purpose::Look, ..Inputs::default() };
     let (wanted, node) = (read(&look, &file(spec)).unwrap().wanted(), read(&look, &file("")));
     let refuse = |field: &str, _: &Json| (field == "apiPort").then(|| "no".to_owned());
@@ -20,9 +22,9 @@ fn a_file_changes_the_fields_that_it_has() {
     let (Changes { changed, refused }, spec) = compare(spec).unwrap();
     let changed = changed.iter().map(|it| (it.field.as_str(), it.to.clone(), it.effect));
     let expected = [
-        ("clusterDomain", json!("a.b"), Effect::Later),
-        ("storeProfile", json!("wan"), Effect::Restart),
-        ("storeQuotaMiB", json!(64), Effect::Now),
+        ("clusterDomain", json!("a.b"), ChangeTiming::Later),
+        ("storeProfile", json!("wan"), ChangeTiming::Restart),
+        ("storeQuotaMiB", json!(64), ChangeTiming::Now),
     ];
     assert_eq!(changed.collect::<Vec<_>>(), expected);
     let refused: Vec<_> = refused.iter().map(|it| it.field.as_str()).collect();
@@ -35,7 +37,7 @@ fn a_file_changes_the_fields_that_it_has() {
 #[test]
 fn fields_that_contradict_the_others_are_refused() {
     assert!(compare("leaderLeaseTTLSeconds: 7\nstoreProfile: slow-disk").is_ok());
-    let wanted = Wanted {
+    let wanted = DesiredFields {
         cluster: "home".to_owned(),
         fields: Map::from_iter([("storeProfile".to_owned(), json!("wan"))]),
     };

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::config::file::Text;
+use crate::config::file::ConfigText;
 use crate::config::inputs::Inputs;
 use crate::config::load::{Config, parse};
-use crate::config::{Invalid, Override, Place};
+use crate::config::{InvalidConfig, Override, SourceSpan};
 
 /// A file with this `spec`, each line two columns in; `spec` is on line 5.
 pub(super) fn file(spec: &str) -> String {
@@ -19,8 +19,8 @@ pub(super) fn file(spec: &str) -> String {
 }
 
 /// Reads a text as `cluster.kat`.
-pub(super) fn read(inputs: &Inputs, text: &str) -> Result<Config, Invalid> {
-    let text = Text {
+pub(super) fn read(inputs: &Inputs, text: &str) -> Result<Config, InvalidConfig> {
+    let text = ConfigText {
         name: "cluster.kat".to_owned(),
         path: PathBuf::from("cluster.kat"),
         content: text.to_owned(),
@@ -42,7 +42,7 @@ pub(super) fn problems(spec: &str) -> Vec<String> {
     let one = |problem: &crate::config::Problem| {
         let code = &problem.kind.0.0["KAT-E".len()..];
         match problem.labels.first() {
-            Some((Place { line, column, .. }, hint)) => {
+            Some((SourceSpan { line, column, .. }, hint)) => {
                 let text = format!("{code} {line}:{column} {} | {hint}", problem.what);
                 text.trim_end().to_owned()
             }

@@ -9,14 +9,14 @@ use super::case::{file, read, sets};
 use crate::config::inputs::Inputs;
 use crate::config::load::parse;
 use crate::config::spec::defaults;
-use crate::config::{ConfigSource, EXAMPLE, Override, Purpose, Stored, load, schema};
+use crate::config::{ConfigSource, EXAMPLE, Override, Purpose, StoredConfig, load, schema};
 
 fn variables(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
     variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-fn stored(cluster_json: &str) -> Option<Stored> {
-    Some(Stored { name: "home".to_owned(), cluster_json: cluster_json.to_owned() })
+fn stored(cluster_json: &str) -> Option<StoredConfig> {
+    Some(StoredConfig { name: "home".to_owned(), cluster_json: cluster_json.to_owned() })
 }
 
 #[test]

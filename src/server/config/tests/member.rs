@@ -1,7 +1,7 @@
 //! The settings of a node's member: in the file, in the store and in the environment.
 
 use super::case::{file, problems, read};
-use crate::config::{Inputs, MemoryLimit, Purpose, Repair, Spec, Stored};
+use crate::config::{Inputs, MemoryLimit, Purpose, Repair, Spec, StoredConfig};
 
 const ALL: &str = "repair: off\nprefixQuotas: /a/=1MiB,auto\nmemoryLimit: 268435456";
 
@@ -27,7 +27,8 @@ fn the_cluster_shares_all_settings_but_the_memory_limit() {
 #[test]
 fn the_variable_for_repairs_overrides_the_store() {
     let repair = |text: &str| {
-        let stored = Stored { name: "home".into(), cluster_json: r#"{"repair":"store"}"#.into() };
+        let stored =
+            StoredConfig { name: "home".into(), cluster_json: r#"{"repair":"store"}"#.into() };
         let environment = [("KAT_REPAIR".to_owned(), text.to_owned())].into();
         let (purpose, stored) = (Purpose::Run, Some(stored));
         let inputs = Inputs { purpose, stored, environment, ..Inputs::default() };
@@ -48,7 +49,7 @@ fn invalid_settings_are_reported_together() {
 
 #[test]
 fn a_node_reports_variables_that_have_no_effect() {
-    let stored = Some(Stored { name: "home".into(), cluster_json: "{}".into() });
+    let stored = Some(StoredConfig { name: "home".into(), cluster_json: "{}".into() });
     let variables = [("KAT_PREFIX_QUOTAS", "auto"), ("KAT_MEM_LIMIT", "1GiB")];
     let environment = variables.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
     let inputs = Inputs { purpose: Purpose::Run, stored, environment, ..Inputs::default() };

@@ -9,19 +9,19 @@ use futures::future::join_all;
 use tonic::Status;
 
 use super::variables::client_files;
-use crate::dropin::bootstrap::stock_cluster;
+use crate::dropin::bootstrap::incompatible_version_error;
 use crate::dropin::root_password;
 use crate::dropin::settings::Settings;
 use crate::errors::Report;
 use crate::member::Origin;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
-use kat_upkeep::{StatefulSet, Wait};
+use kat_upkeep::{StatefulSet, WaitReason};
 use kat_wire::api::Transport;
 use kat_wire::net::connection::{Connection, Login, cause};
 use kat_wire::transport::{Program, check_stock_version};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes one attempt to join a cluster in the compatible phase, as a learner unless an operator has
 /// added the pod. The inner error is the reason to wait and retry.
@@ -30,7 +30,7 @@ pub(super) async fn join(
     set: &StatefulSet,
     transport: &Transport,
     (cluster, members): (ClusterId, &[pb::Member]),
-) -> Result<Result<Origin, Wait>, Report> {
+) -> Result<Result<Origin, WaitReason>, Report> {
     let others = members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) != Some(set.own));
     let versions = join_all(others.clone().map(|it| transport.version(&it.peer_ur_ls))).await;
     let answered =
@@ -55,7 +55,8 @@ pub(super) async fn join(
 fn check_versions(members: &[(&pb::Member, Program)], is_auth_on: bool) -> Result<(), Report> {
     for (_, program) in members {
         if let Program::Stock(version) = program {
-            check_stock_version(version, is_auth_on).map_err(|why| stock_cluster(&why))?;
+            check_stock_version(version, is_auth_on)
+                .map_err(|why| incompatible_version_error(&why))?;
         }
     }
     Ok(())
@@ -75,7 +76,7 @@ async fn log_in(
         let tls = url.starts_with("https").then(|| files.load()).transpose()?;
         let connection = Connection::new(url.clone(), tls, login.clone());
         let (method, request) = ("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
-        match connection.call(method, request, ANSWER_WITHIN).await {
+        match connection.call(method, request, RESPONSE_TIMEOUT).await {
             Ok(pb::AuthStatusResponse { enabled, .. }) => return Ok(Ok((connection, enabled))),
             // etcd 3.4 lacks the call, and is refused for its version.
             Err(why) if why.code() == tonic::Code::Unimplemented => {
@@ -88,9 +89,9 @@ async fn log_in(
 }
 
 /// Adds the pod as a learner, unless an earlier attempt or the operator has added it.
-async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, Wait> {
+async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, WaitReason> {
     let request = pb::MemberListRequest { linearizable: true };
-    let list = connection.call("/etcdserverpb.Cluster/MemberList", request, ANSWER_WITHIN).await;
+    let list = connection.call("/etcdserverpb.Cluster/MemberList", request, RESPONSE_TIMEOUT).await;
     let pb::MemberListResponse { header, members } = list.map_err(|why| refused(&why))?;
     if !set.is_among(&members) {
         return Err(refused(&Status::unavailable("a client URL leads to another cluster")));
@@ -99,7 +100,8 @@ async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, Wait>
         Some(own) => own,
         None => {
             let request = pb::MemberAddRequest { peer_ur_ls: set.urls(set.own), is_learner: true };
-            let added = connection.call("/etcdserverpb.Cluster/MemberAdd", request, ANSWER_WITHIN);
+            let added =
+                connection.call("/etcdserverpb.Cluster/MemberAdd", request, RESPONSE_TIMEOUT);
             let added: pb::MemberAddResponse = added.await.map_err(|why| refused(&why))?;
             added.member.ok_or_else(|| refused(&Status::internal("the response has no member")))?
         }
@@ -109,14 +111,14 @@ async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, Wait>
         let reason =
             "this pod has lost its data, and no member is replaced before `migrate finish`";
         let hint = format!("if its volume is gone for good: etcdctl member remove {member}");
-        return Err(Wait::new(reason, hint));
+        return Err(WaitReason::new(reason, hint));
     }
     tracing::info!(event = "member_admitted", %member, "joining as a new learner");
     Ok(Origin::joined(member, ClusterId(header.unwrap_or_default().cluster_id)))
 }
 
-fn refused(why: &Status) -> Wait {
+fn refused(why: &Status) -> WaitReason {
     let hint = "the other members need a quorum, and take one learner at a time. With \
                 authentication, KAT_ROOT_PASSWORD_FILE must have their root password";
-    Wait::new(format!("this pod cannot add itself through etcd's API: {}", cause(why)), hint)
+    WaitReason::new(format!("this pod cannot add itself through etcd's API: {}", cause(why)), hint)
 }

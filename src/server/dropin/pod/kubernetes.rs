@@ -1,5 +1,5 @@
-//! [`Api`]: reads a StatefulSet and its volume claims from Kubernetes, as the pod's service
-//! account.
+//! [`KubernetesClient`]: reads a StatefulSet and its volume claims from Kubernetes, as the pod's
+//! service account.
 
 use std::path::Path;
 use std::sync::Once;
@@ -14,29 +14,29 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use kat_proto::small_file;
-use kat_upkeep::{Kubernetes, Unread};
-use kat_wire::net::outside::{Failure, Outside};
+use kat_upkeep::{Kubernetes, KubernetesError};
+use kat_wire::net::outside::{ExternalClient, Failure};
 use kat_wire::net::proxy::Proxies;
 
 /// The directory in which the kubelet keeps the service account's token, CA and namespace.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const FILE_BYTES_MAX: u64 = 64 << 10;
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of characters that are reported from an error message of the Kubernetes API.
 const MESSAGE_CHARS_MAX: usize = 300;
 /// The longest `Retry-After` that is honoured: a stopping pod has little time for its decision.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(8);
 
 /// A Kubernetes API client for one StatefulSet. It uses no proxy, because the API server has a
 /// cluster-internal address.
-pub(super) struct Api {
-    client: Outside,
+pub(super) struct KubernetesClient {
+    client: ExternalClient,
     /// The API server's `host:port`.
     server: String,
     namespace: String,
     name: String,
     /// The StatefulSet as of the last successful response.
-    last: Mutex<Declared>,
+    last: Mutex<StatefulSetSpec>,
     /// The end of the API server's `Retry-After` period. No request is sent before then.
     not_before: Mutex<Option<Instant>>,
     /// Ensures that the warning about unreadable volume claims is logged only once.
@@ -44,28 +44,28 @@ pub(super) struct Api {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Declared {
+struct StatefulSetSpec {
     replicas: usize,
     uid: String,
     /// The names of the StatefulSet's volume claim templates.
     claims: Vec<String>,
 }
 
-impl Api {
+impl KubernetesClient {
     /// Creates a client for the StatefulSet `name`, from the variables and files that every pod
     /// has.
-    pub(super) fn of_pod(name: &str) -> Result<Api, String> {
+    pub(super) fn of_pod(name: &str) -> Result<KubernetesClient, String> {
         if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
             return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
         }
         let variable = |name| std::env::var(name).ok().ok_or(format!("{name} is not set"));
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
-        let ca = Path::new(ACCOUNT).join("ca.crt");
-        Ok(Api {
+        let ca = Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt");
+        Ok(KubernetesClient {
             server: format!("{host}:{}", variable("KUBERNETES_SERVICE_PORT")?),
             namespace: read("namespace")?,
-            client: Outside::new(Some(&ca), Proxies::new(|_| None, &[])),
+            client: ExternalClient::new(Some(&ca), Proxies::new(|_| None, &[])),
             name: name.to_owned(),
             last: Mutex::default(),
             not_before: Mutex::default(),
@@ -80,22 +80,24 @@ impl Api {
 
     /// Reads an object in the pod's namespace. The request has no resource version, so the API
     /// server does not respond from its cache.
-    async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), Unread> {
-        let Api { server, namespace, .. } = self;
+    async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), KubernetesError> {
+        let KubernetesClient { server, namespace, .. } = self;
         if self.not_before.lock().is_some_and(|end| Instant::now() < end) {
-            return Err(Unread::Silent("the API has asked for a pause (Retry-After)".to_owned()));
+            return Err(KubernetesError::Silent(
+                "the API has asked for a pause (Retry-After)".to_owned(),
+            ));
         }
         // The token is read for each request, because the kubelet renews it.
-        let token = read("token").map_err(Unread::Silent)?;
+        let token = read("token").map_err(KubernetesError::Silent)?;
         let request =
             Request::get(format!("https://{server}/{group}/namespaces/{namespace}/{object}"))
                 .header(HOST, server)
                 .header(ACCEPT, "application/json")
                 .header(AUTHORIZATION, format!("Bearer {token}"))
                 .body(Bytes::new());
-        let request = request.map_err(|why| Unread::Silent(why.to_string()))?;
-        let sending = Box::pin(self.client.send(request, (ANSWER_WITHIN, ANSWER_WITHIN)));
-        let response = timeout(ANSWER_WITHIN, sending).await;
+        let request = request.map_err(|why| KubernetesError::Silent(why.to_string()))?;
+        let sending = Box::pin(self.client.send(request, (RESPONSE_TIMEOUT, RESPONSE_TIMEOUT)));
+        let response = timeout(RESPONSE_TIMEOUT, sending).await;
         let late = || Err(Failure::TimedOut(format!("no response from {server} in time")));
         let response = response.unwrap_or_else(|_elapsed| late()).map_err(|why| {
             let (Failure::TimedOut(text)
@@ -103,24 +105,25 @@ impl Api {
             | Failure::Tls(text)
             | Failure::Proxy(text)
             | Failure::Invalid(text)) = why;
-            Unread::Silent(text)
+            KubernetesError::Silent(text)
         })?;
-        *self.not_before.lock() = pause(response.headers()).map(|pause| Instant::now() + pause);
+        *self.not_before.lock() =
+            retry_after(response.headers()).map(|pause| Instant::now() + pause);
         Ok((response.status(), serde_json::from_slice(response.body()).unwrap_or_default()))
     }
 }
 
 #[async_trait]
-impl Kubernetes for Api {
-    async fn replicas(&self) -> Result<usize, Unread> {
+impl Kubernetes for KubernetesClient {
+    async fn replicas(&self) -> Result<usize, KubernetesError> {
         let (status, body) =
             self.get("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
-        let declared = declared(status, &body)?;
+        let declared = parse_stateful_set(status, &body)?;
         self.last.lock().clone_from(&declared);
         Ok(declared.replicas)
     }
 
-    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread> {
+    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, KubernetesError> {
         let templates = self.last.lock().claims.clone();
         for claim in templates.iter().map(|template| format!("{template}-{}-{pod}", self.name)) {
             let (status, body) =
@@ -132,36 +135,39 @@ impl Kubernetes for Api {
                     let text = "this pod may not read a claim, so a new cluster ignores its volume";
                     tracing::warn!(claim, "{text}");
                 }),
-                _ => return Err(Unread::Silent(refusal(status, &body))),
+                _ => return Err(KubernetesError::Silent(refusal(status, &body))),
             }
         }
         Ok(None)
     }
 }
 
-/// Returns the `Retry-After` of a response, capped at `PAUSE_MAX`.
-fn pause(headers: &axum::http::HeaderMap) -> Option<Duration> {
+/// Returns the `Retry-After` of a response, capped at `RETRY_AFTER_MAX`.
+fn retry_after(headers: &axum::http::HeaderMap) -> Option<Duration> {
     let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    Some(PAUSE_MAX.min(Duration::from_secs(seconds)))
+    Some(RETRY_AFTER_MAX.min(Duration::from_secs(seconds)))
 }
 
-fn declared(status: StatusCode, body: &Value) -> Result<Declared, Unread> {
+fn parse_stateful_set(
+    status: StatusCode,
+    body: &Value,
+) -> Result<StatefulSetSpec, KubernetesError> {
     let (spec, metadata) = (&body["spec"], &body["metadata"]);
     if status == StatusCode::NOT_FOUND {
-        return Err(Unread::Gone(refusal(status, body)));
+        return Err(KubernetesError::Gone(refusal(status, body)));
     }
     let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
     let found = replicas.zip(metadata["uid"].as_str()).filter(|_| status == StatusCode::OK);
-    let (replicas, uid) = found.ok_or_else(|| Unread::Silent(refusal(status, body)))?;
+    let (replicas, uid) = found.ok_or_else(|| KubernetesError::Silent(refusal(status, body)))?;
     if !metadata["deletionTimestamp"].is_null() {
-        return Err(Unread::Gone("it is being deleted".to_owned()));
+        return Err(KubernetesError::Gone("it is being deleted".to_owned()));
     }
     if spec["ordinals"]["start"].as_u64().is_some_and(|start| start != 0) {
-        return Err(Unread::Gone("its ordinals must start at 0".to_owned()));
+        return Err(KubernetesError::Gone("its ordinals must start at 0".to_owned()));
     }
     let templates = spec["volumeClaimTemplates"].as_array().into_iter().flatten();
     let claims = templates.filter_map(|it| it["metadata"]["name"].as_str()).map(str::to_owned);
-    Ok(Declared { replicas, uid: uid.to_owned(), claims: claims.collect() })
+    Ok(StatefulSetSpec { replicas, uid: uid.to_owned(), claims: claims.collect() })
 }
 
 fn refusal(status: StatusCode, body: &Value) -> String {
@@ -171,7 +177,7 @@ fn refusal(status: StatusCode, body: &Value) -> String {
 }
 
 fn read(name: &str) -> Result<String, String> {
-    let path = Path::new(ACCOUNT).join(name);
+    let path = Path::new(SERVICE_ACCOUNT_DIR).join(name);
     let text = small_file::read_text(&path, FILE_BYTES_MAX).map_err(|why| {
         format!("cannot read {}: {why}; set automountServiceAccountToken", path.display())
     })?;
@@ -187,10 +193,10 @@ mod tests {
     #[test]
     fn a_pause_that_the_api_asks_for_is_bounded() {
         let asked =
-            |text: &str| pause(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
+            |text: &str| retry_after(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
         assert_eq!(
             ["2", "3600", "soon"].map(asked),
-            [Some(Duration::from_secs(2)), Some(PAUSE_MAX), None]
+            [Some(Duration::from_secs(2)), Some(RETRY_AFTER_MAX), None]
         );
     }
 
@@ -200,28 +206,29 @@ mod tests {
             "metadata": { "uid": "u" },
             "spec": { "replicas": 3, "volumeClaimTemplates": [{ "metadata": { "name": "data" } }] },
         });
-        let expected = Declared { replicas: 3, uid: "u".into(), claims: vec!["data".into()] };
-        assert_eq!(declared(StatusCode::OK, &set), Ok(expected));
+        let expected =
+            StatefulSetSpec { replicas: 3, uid: "u".into(), claims: vec!["data".into()] };
+        assert_eq!(parse_stateful_set(StatusCode::OK, &set), Ok(expected));
         let changed = |part: &str, field: &str, value: Value| {
             let mut set = set.clone();
             set[part][field] = value;
-            declared(StatusCode::OK, &set)
+            parse_stateful_set(StatusCode::OK, &set)
         };
         for silent in [
             changed("spec", "replicas", Value::Null),
             changed("spec", "replicas", json!(-1)),
-            declared(StatusCode::OK, &Value::Null),
-            declared(StatusCode::TOO_MANY_REQUESTS, &set),
-            declared(StatusCode::FORBIDDEN, &Value::Null),
+            parse_stateful_set(StatusCode::OK, &Value::Null),
+            parse_stateful_set(StatusCode::TOO_MANY_REQUESTS, &set),
+            parse_stateful_set(StatusCode::FORBIDDEN, &Value::Null),
         ] {
-            assert!(matches!(silent, Err(Unread::Silent(_))), "{silent:?}");
+            assert!(matches!(silent, Err(KubernetesError::Silent(_))), "{silent:?}");
         }
         for gone in [
             changed("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z")),
             changed("spec", "ordinals", json!({ "start": 1 })),
-            declared(StatusCode::NOT_FOUND, &json!({ "message": "not found" })),
+            parse_stateful_set(StatusCode::NOT_FOUND, &json!({ "message": "not found" })),
         ] {
-            assert!(matches!(gone, Err(Unread::Gone(_))), "{gone:?}");
+            assert!(matches!(gone, Err(KubernetesError::Gone(_))), "{gone:?}");
         }
     }
 }

@@ -13,33 +13,36 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::variables::{Pod, Restore, UPLOAD};
+use super::variables::{Pod, RestoreSource, UPLOADED_SNAPSHOT_FILE};
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report, disk};
 use crate::member::{Origin, create_from, open_blocking, revision_after_loss};
-use kat_archive::{Archive, Scratch, Wanted};
+use kat_archive::{Archive, RestoreTarget, Scratch};
 use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
 use kat_proto::paths::with_suffix;
-use kat_upkeep::Wait;
+use kat_upkeep::WaitReason;
 
 /// Restores the only member of a new cluster. The inner error means that the pod must wait for a
 /// snapshot to be uploaded.
 pub(super) async fn create(
     settings: &Settings,
     pod: &Pod,
-    restore: &Restore,
-) -> Result<Result<(), Wait>, Report> {
+    restore: &RestoreSource,
+) -> Result<Result<(), WaitReason>, Report> {
     let (path, is_upload) = match restore {
-        Restore::Archive(wanted, text) => {
+        RestoreSource::Archive(wanted, text) => {
             return from_archive(settings, pod, (wanted, text)).await.map(Ok);
         }
-        Restore::File(path) => (path.clone(), false),
-        Restore::Upload => (settings.data_dir.join(UPLOAD), true),
+        RestoreSource::File(path) => (path.clone(), false),
+        RestoreSource::Upload => (settings.data_dir.join(UPLOADED_SNAPSHOT_FILE), true),
     };
     if is_upload && !path.exists() {
         let first = pod.set.pod(0);
         let hint = format!("kubectl exec -i {first} -- kat-agent snapshot restore - <FILE");
-        return Ok(Err(Wait::new("no pod has data, and this one waits for a snapshot", hint)));
+        return Ok(Err(WaitReason::new(
+            "no pod has data, and this one waits for a snapshot",
+            hint,
+        )));
     }
     from_file(settings, pod, path, is_upload).await.map(Ok)
 }
@@ -99,7 +102,7 @@ fn open(path: &Path) -> Result<File, Report> {
 async fn from_archive(
     settings: &Settings,
     pod: &Pod,
-    (wanted, text): (&Wanted, &str),
+    (wanted, text): (&RestoreTarget, &str),
 ) -> Result<(), Report> {
     let (data_dir, wanted) = (settings.data_dir.clone(), wanted.clone());
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
@@ -128,7 +131,7 @@ async fn from_archive(
             ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
         create_from(&data_dir, identity, file, &import).map(|_| restored)
     });
-    let kat_archive::Restored { timeline, revision, keys, .. } = restored.await?;
+    let kat_archive::RestoreSummary { timeline, revision, keys, .. } = restored.await?;
     tracing::info!(event = "restore_finished", timeline, revision, keys, "restored a new cluster");
     Ok(())
 }

@@ -6,9 +6,9 @@ use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{Origin, member_exists};
-use crate::migration::{self, Plan};
-use kat_upkeep::scale::{self, Beginning};
-use kat_upkeep::{Network, Wait};
+use crate::migration::{self, TakeoverPlan};
+use kat_upkeep::scale::{self, StartMode};
+use kat_upkeep::{Network, WaitReason};
 use kat_wire::api::Transport;
 
 /// Waits until the pod may bootstrap or join, and serves the standby endpoints on `sockets`
@@ -29,14 +29,14 @@ pub(crate) async fn origin(
     }
     loop {
         match scale::begin(set, repairs, network).await? {
-            Beginning::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
-            Beginning::Compatible(cluster, list) => {
+            StartMode::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
+            StartMode::Compatible(cluster, list) => {
                 match compatible::join(settings, set, transport, (cluster, &list)).await? {
                     Ok(origin) => return Ok(Some(origin)),
                     Err(wait) => scale::pause(set, network, wait).await,
                 }
             }
-            Beginning::Bootstrap => match &pod.restore {
+            StartMode::Bootstrap => match &pod.restore {
                 Some(source) => match restore::create(settings, pod, source).await? {
                     Ok(()) => return Ok(None),
                     Err(wait) => scale::pause(set, network, wait).await,
@@ -58,9 +58,9 @@ pub(crate) async fn origin(
 /// stop them.
 pub(crate) async fn check_takeover(
     pod: &Pod,
-    plan: &Plan,
+    plan: &TakeoverPlan,
     transport: &Transport,
-) -> Result<Result<(), Wait>, Report> {
+) -> Result<Result<(), WaitReason>, Report> {
     let Some(silent) = migration::silent_members(plan, transport).await? else { return Ok(Ok(())) };
     Ok(scale::check_takeover(&pod.set, transport, &silent).await)
 }

@@ -5,13 +5,13 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::kubernetes::Api;
-use crate::config::{MemberSettings, RESTORE, Repair, STATEFULSET};
+use super::kubernetes::KubernetesClient;
+use crate::config::{MemberSettings, RESTORE_VARIABLE, Repair, STATEFULSET_VARIABLE};
 use crate::dropin::root_password;
 use crate::errors::Report;
 use crate::member::member_exists;
 use crate::migration::TlsFiles;
-use kat_archive::{Moment, Wanted};
+use kat_archive::{Moment, RestoreTarget};
 use kat_core::store::unquoted;
 use kat_upkeep::StatefulSet;
 
@@ -21,23 +21,23 @@ type Variables = BTreeMap<String, String>;
 #[derive(Clone)]
 pub(crate) struct Pod {
     pub(crate) set: Arc<StatefulSet>,
-    pub(super) api: Arc<Api>,
-    pub(super) restore: Option<Restore>,
+    pub(super) api: Arc<KubernetesClient>,
+    pub(super) restore: Option<RestoreSource>,
 }
 
 /// The source from which a new cluster is restored: the value of `KAT_RESTORE`.
 #[derive(Clone)]
-pub(super) enum Restore {
+pub(super) enum RestoreSource {
     /// A point in the archive, and the text of `KAT_RESTORE` that names the point.
-    Archive(Wanted, String),
+    Archive(RestoreTarget, String),
     /// A snapshot on a volume.
     File(PathBuf),
-    /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOAD`].
+    /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOADED_SNAPSHOT_FILE`].
     Upload,
 }
 
 /// The name of an uploaded snapshot in the data directory.
-pub(super) const UPLOAD: &str = "uploaded.db";
+pub(super) const UPLOADED_SNAPSHOT_FILE: &str = "uploaded.db";
 
 impl fmt::Debug for Pod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,28 +52,32 @@ impl Pod {
         settings: &MemberSettings,
         (name, peer_urls): (&str, &[String]),
     ) -> Result<Option<Pod>, String> {
-        let (set, restore) = (value(variables, STATEFULSET), value(variables, RESTORE));
+        let (set, restore) =
+            (value(variables, STATEFULSET_VARIABLE), value(variables, RESTORE_VARIABLE));
         if restore.is_some() && set.is_none() {
-            return Err(format!("{RESTORE} needs {STATEFULSET}"));
+            return Err(format!("{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE}"));
         }
         let Some(set) = set else { return Ok(None) };
         if value(variables, "KAT_REPAIR").is_some() && settings.repair != Repair::Replace {
-            return Err(format!("{STATEFULSET} needs KAT_REPAIR=replace, which is its default"));
+            return Err(format!(
+                "{STATEFULSET_VARIABLE} needs KAT_REPAIR=replace, which is its default"
+            ));
         }
         let restore = restore.map(|text| match text {
-            "-" => Ok(Restore::Upload),
-            _ if text.starts_with('/') => Ok(Restore::File(text.into())),
-            _ if settings.archive.is_none() => {
-                Err(format!("{RESTORE} needs {STATEFULSET} and KAT_ARCHIVE, or an absolute path"))
-            }
-            _ => match wanted(text) {
-                Ok(wanted) => Ok(Restore::Archive(wanted, text.to_owned())),
-                Err(why) => Err(format!("invalid value {text:?} for {RESTORE}: {why}")),
+            "-" => Ok(RestoreSource::Upload),
+            _ if text.starts_with('/') => Ok(RestoreSource::File(text.into())),
+            _ if settings.archive.is_none() => Err(format!(
+                "{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE} and KAT_ARCHIVE, or an \
+                     absolute path"
+            )),
+            _ => match parse_restore_point(text) {
+                Ok(wanted) => Ok(RestoreSource::Archive(wanted, text.to_owned())),
+                Err(why) => Err(format!("invalid value {text:?} for {RESTORE_VARIABLE}: {why}")),
             },
         });
         let restore = restore.transpose()?;
-        let invalid = |why| format!("{STATEFULSET} is {set:?}: {why}");
-        let api = Arc::new(Api::of_pod(set).map_err(invalid)?);
+        let invalid = |why| format!("{STATEFULSET_VARIABLE} is {set:?}: {why}");
+        let api = Arc::new(KubernetesClient::of_pod(set).map_err(invalid)?);
         let set = StatefulSet::new(set, name, peer_urls, api.clone()).map_err(invalid)?;
         Ok(Some(Pod { set: Arc::new(set), api, restore }))
     }
@@ -90,7 +94,7 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
         value(environment, &variable).unwrap_or_default()
     };
     let url = flag("advertise-client-urls").split(',').next().unwrap_or_default();
-    if url.is_empty() || value(environment, STATEFULSET).is_none() {
+    if url.is_empty() || value(environment, STATEFULSET_VARIABLE).is_none() {
         return Ok(Vec::new());
     }
     let TlsFiles { authority, certificate, key } = client_files(flag);
@@ -107,16 +111,17 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
 /// The pod does not wait for a snapshot, and this is no dry run.
 #[doc(hidden)]
 pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<PathBuf>, Report> {
-    let (Some(set), Some(data_dir)) =
-        (value(environment, STATEFULSET), value(environment, "ETCD_DATA_DIR").map(Path::new))
-    else {
+    let (Some(set), Some(data_dir)) = (
+        value(environment, STATEFULSET_VARIABLE),
+        value(environment, "ETCD_DATA_DIR").map(Path::new),
+    ) else {
         return Ok(None);
     };
-    let (first, path) = (format!("{set}-0"), Some(data_dir.join(UPLOAD)));
+    let (first, path) = (format!("{set}-0"), Some(data_dir.join(UPLOADED_SNAPSHOT_FILE)));
     if is_dry_run {
         return Ok(path);
     }
-    if value(environment, RESTORE) != Some("-") || member_exists(data_dir)? {
+    if value(environment, RESTORE_VARIABLE) != Some("-") || member_exists(data_dir)? {
         let fix = "nothing was changed. Uninstall the release, delete its claims, and install it \
                    with startFromSnapshot.enabled=true; without the chart, with KAT_RESTORE=-";
         return Err(Report::usage("this pod does not wait for a snapshot", fix));
@@ -143,12 +148,12 @@ fn value<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
 }
 
 /// Parses a restore point: `latest`, a time or a revision, optionally followed by `in TIMELINE`.
-fn wanted(text: &str) -> Result<Wanted, String> {
+fn parse_restore_point(text: &str) -> Result<RestoreTarget, String> {
     let (point, timeline) = text.split_once(" in ").map_or((text, None), |it| (it.0, Some(it.1)));
     let is_latest = point.trim().eq_ignore_ascii_case("latest");
     let moment = (!is_latest).then(|| Moment::parse(point)).transpose();
     let moment = moment.map_err(|why| format!("{why}; or a revision, or latest"))?;
-    Ok(Wanted { moment, timeline: timeline.map(|name| name.trim().to_owned()) })
+    Ok(RestoreTarget { moment, timeline: timeline.map(|name| name.trim().to_owned()) })
 }
 
 #[cfg(test)]
@@ -178,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_restore_names_a_point_and_perhaps_a_timeline() {
-        let read = |text| wanted(text).map(|it| (it.moment, it.timeline)).unwrap();
+        let read = |text| parse_restore_point(text).map(|it| (it.moment, it.timeline)).unwrap();
         assert_eq!(read("Latest"), (None, None));
         assert_eq!(read("7 in 2"), (Some(Moment::Revision(7)), Some("2".to_owned())));
         assert_eq!(read("1970-01-01T00:00:01Z"), (Some(Moment::Time(1000)), None));

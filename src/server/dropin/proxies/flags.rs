@@ -10,7 +10,7 @@ use crate::dropin::value::boolean;
 use kat_proto::units::parse_duration;
 
 /// The flags of both proxies, with their defaults.
-const BOTH: &[(&str, &str)] = &[
+const COMMON_FLAGS: &[(&str, &str)] = &[
     ("endpoints", "127.0.0.1:2379"),
     ("listen-addr", "127.0.0.1:23790"),
     ("trusted-ca-file", ""),
@@ -19,10 +19,10 @@ const BOTH: &[(&str, &str)] = &[
 ];
 
 /// The flags of the gateway.
-const GATEWAY: &[(&str, &str)] = &[("retry-delay", "1m0s")];
+const GATEWAY_FLAGS: &[(&str, &str)] = &[("retry-delay", "1m0s")];
 
 /// The flags of the gRPC proxy.
-const GRPC: &[(&str, &str)] = &[
+const GRPC_PROXY_FLAGS: &[(&str, &str)] = &[
     ("endpoints-auto-sync-interval", "0s"),
     ("advertise-client-url", "127.0.0.1:23790"),
     ("resolver-prefix", ""),
@@ -51,13 +51,13 @@ fn switches(proxy: &str) -> &'static [&'static str] {
 }
 
 /// The flags of a proxy that take a value.
-fn known(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static str)> {
-    BOTH.iter().chain(if proxy == "gateway" { GATEWAY } else { GRPC })
+fn value_flags(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    COMMON_FLAGS.iter().chain(if proxy == "gateway" { GATEWAY_FLAGS } else { GRPC_PROXY_FLAGS })
 }
 
 /// Returns the text that `--help` prints for a proxy.
 pub(super) fn help(proxy: &str) -> String {
-    let flags = known(proxy).map(|(name, value)| format!("  --{name} '{value}'\n"));
+    let flags = value_flags(proxy).map(|(name, value)| format!("  --{name} '{value}'\n"));
     let mut page = format!("Usage:\n  etcd {proxy} start [flags]\n\nFlags:\n");
     page.extend(flags);
     page.extend(switches(proxy).iter().map(|name| format!("  --{name}\n")));
@@ -71,7 +71,7 @@ pub(super) struct ProxyFlags(BTreeMap<&'static str, String>);
 impl ProxyFlags {
     /// Parses the arguments after the name of the proxy.
     pub(super) fn parse(proxy: &str, arguments: &[String]) -> Result<ProxyFlags, FlagError> {
-        let defaults = known(proxy).map(|(name, value)| (*name, (*value).to_owned()));
+        let defaults = value_flags(proxy).map(|(name, value)| (*name, (*value).to_owned()));
         let mut flags = ProxyFlags(defaults.collect());
         flags.0.extend(switches(proxy).iter().map(|name| (*name, "false".to_owned())));
         let mut has_start = false;
@@ -108,7 +108,7 @@ impl ProxyFlags {
 
     /// Whether a flag has its default value.
     pub(super) fn is_default(&self, name: &str) -> bool {
-        let mut all = BOTH.iter().chain(GATEWAY).chain(GRPC);
+        let mut all = COMMON_FLAGS.iter().chain(GATEWAY_FLAGS).chain(GRPC_PROXY_FLAGS);
         all.any(|(flag, default)| *flag == name && *default == self.text(name))
     }
 
@@ -138,7 +138,7 @@ impl ProxyFlags {
             "gateway" => &["trusted-ca-file"],
             _ => &["data-dir"],
         };
-        let set = known(proxy).filter(|(name, default)| self.text(name) != *default);
+        let set = value_flags(proxy).filter(|(name, default)| self.text(name) != *default);
         set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()
     }
 

@@ -11,15 +11,15 @@ use crate::dropin::tls::for_client;
 use crate::dropin::url::client_url;
 use crate::process::notify;
 use kat_wire::api::{
-    Advertised, BadTls, ClientTls, Listener, ListenerConfig, Protocols, Registry, Tls, TlsOptions,
-    TlsVersion, Upstream, common_name, serve_proxy_as,
+    BadTls, ClientTls, Listener, ListenerConfig, Protocols, ProxyMemberList, Registry, Tls,
+    TlsOptions, TlsVersion, Upstream, common_name, serve_proxy_as,
 };
 
 /// A gRPC proxy whose port is bound.
 pub(super) struct Proxy {
     listener: Listener,
     upstream: Upstream,
-    advertised: Option<Advertised>,
+    advertised: Option<ProxyMemberList>,
 }
 
 impl Proxy {
@@ -41,7 +41,7 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
             return Err(FlagError::new(format!("cert has non empty Common Name ({name}): {cert}")));
         }
     }
-    members(flags).check_client_files("").map_err(FlagError::new)?;
+    upstream_tls_options(flags).check_client_files("").map_err(FlagError::new)?;
     let every = flags.duration("endpoints-auto-sync-interval")?;
     let has_tls =
         flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
@@ -51,13 +51,13 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
     };
     let upstream = Upstream {
         endpoints,
-        tls: Some(ClientTls::new(&members(flags)).map_err(FlagError::new)?),
+        tls: Some(ClientTls::new(&upstream_tls_options(flags)).map_err(FlagError::new)?),
         update_every: Some(every).filter(|every| !every.is_zero()),
     };
     if upstream.endpoints.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
-    let options = clients(flags).map_err(FlagError::new)?;
+    let options = listener_tls_options(flags).map_err(FlagError::new)?;
     if let Some(options) = &options {
         options.check_server_files("").map_err(FlagError::new)?;
     }
@@ -71,7 +71,7 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
 
 /// Returns the URL and registry that the proxy reports as its member list, or `None` if it reports
 /// the real members.
-fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
+fn advertised(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>, FlagError> {
     let [url, prefix, ttl] =
         ["advertise-client-url", "resolver-prefix", "resolver-ttl"].map(|flag| flags.text(flag));
     let invalid = |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.text(flag)));
@@ -86,11 +86,11 @@ fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
         let hint = "set --advertise-client-url to the address at which clients reach the proxy";
         tracing::warn!(url, hint, "the member list names the default address of a proxy");
     }
-    Ok((!url.is_empty()).then(|| Advertised::new(url, registry)))
+    Ok((!url.is_empty()).then(|| ProxyMemberList::new(url, registry)))
 }
 
 /// Returns the TLS options for connections to the members.
-fn members(flags: &ProxyFlags) -> TlsOptions {
+fn upstream_tls_options(flags: &ProxyFlags) -> TlsOptions {
     let file = |flag: &str| flags.path(flag).unwrap_or_default();
     TlsOptions {
         ca_file: flags.path("cacert"),
@@ -100,7 +100,7 @@ fn members(flags: &ProxyFlags) -> TlsOptions {
 }
 
 /// Returns the TLS options of the client listener, or `None` without `--cert-file`.
-fn clients(flags: &ProxyFlags) -> Result<Option<TlsOptions>, BadTls> {
+fn listener_tls_options(flags: &ProxyFlags) -> Result<Option<TlsOptions>, BadTls> {
     let Some(cert) = flags.path("cert-file") else { return Ok(None) };
     let suites = flags.list("listen-cipher-suites");
     TlsOptions::check_suites(&suites)?;

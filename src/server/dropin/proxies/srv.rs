@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::flags::ProxyFlags;
-use crate::dropin::dns::{Domain, Record};
+use crate::dropin::dns::{Record, SrvDomain};
 use crate::dropin::flag_error::FlagError;
 use kat_proto::endpoint::Socket;
 use kat_wire::api::dial;
@@ -23,7 +23,7 @@ pub(super) async fn discover(flags: &ProxyFlags) -> Result<Vec<Record>, FlagErro
     if name.is_empty() {
         return Ok(Vec::new());
     }
-    let domain = Domain { name: name.to_owned(), suffix: suffix.to_owned() };
+    let domain = SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() };
     let records = domain.records("etcd-client").await.map_err(FlagError::new)?;
     let endpoints: Vec<_> = records.iter().map(|record| record.endpoint.to_string()).collect();
     let endpoints = endpoints.join(",");

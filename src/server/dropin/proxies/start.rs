@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use super::flags::ProxyFlags;
 use super::{flags, gateway, grpc};
 use crate::dropin::flag_error::FlagError;
-use crate::log::{self, Form, Output};
-use crate::process::{SecondSignal, Stop, notify};
+use crate::log::{self, LineFormat, Output};
+use crate::process::{SecondSignal, StopSignal, notify};
 use kat_core::tasks::boxed;
 
 /// Whether the first argument is `gateway` or `grpc-proxy`.
@@ -36,7 +36,8 @@ pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
 
 /// Runs a proxy until SIGTERM or SIGINT, and returns that signal.
 pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagError> {
-    let stop = Stop::listen(SecondSignal::IsIgnored).map_err(|why| FlagError::new(why.what))?;
+    let stop =
+        StopSignal::listen(SecondSignal::IsIgnored).map_err(|why| FlagError::new(why.what))?;
     let token = stop.token.clone();
     tokio::spawn(boxed(async move {
         token.cancelled().await;
@@ -52,7 +53,7 @@ async fn run(arguments: &[String], stop: &CancellationToken) -> Result<(), FlagE
         None => ("", arguments),
     };
     let flags = ProxyFlags::parse(command, rest)?;
-    log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
+    log::write_to(vec![Output::Stderr], LineFormat::Etcd, log::filter("info"));
     let without_effect = flags.without_effect(command).join(",");
     if !without_effect.is_empty() {
         tracing::warn!(flags = without_effect, "accepted flags that have no effect here");

@@ -11,9 +11,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
 
-use super::standing::Standing;
+use super::standing::ArchiveState;
 use kat_archive::{
-    Archive, Check, Error, Fault, Files, Location, Role, Settings, Timeline, Writer,
+    Archive, CertificateFiles, Error, Fault, Location, Role, Settings, Timeline,
+    VerificationResult, Writer,
 };
 use kat_core::replica::{Clock as _, Replica, SystemClock};
 use kat_proto::ids::MemberId;
@@ -22,20 +23,20 @@ use kat_wire::transport::Transport;
 /// The name of the query that returns one member's archive state.
 pub const STANDING: &str = "archive.standing";
 /// The name of the query that runs an upload round, and then returns the archive state.
-const TURN: &str = "archive.turn";
+const UPLOAD_QUERY: &str = "archive.turn";
 
-const TURN_EVERY: Duration = Duration::from_secs(5);
+const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause between upload rounds while a base (a full copy of the store) is written.
 const BASE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The shortest pause between upload rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the last upload of a member that stops.
-const LAST_TURN_WITHIN: Duration = Duration::from_secs(3);
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopping member waits for the archive's threads to end.
 const STOP_WITHIN: Duration = Duration::from_millis(400);
 
-type Slot = OwnedMutexGuard<Option<Writer>>;
+type WriterGuard = OwnedMutexGuard<Option<Writer>>;
 
 /// A member's archive task and state. It also exists without an archive, because `history` and
 /// `undo` work without one.
@@ -44,7 +45,7 @@ pub(in crate::member) struct Archiver {
     pub(super) replica: Replica,
     pub(super) peers: Transport,
     pub(super) data_dir: PathBuf,
-    pub(super) files: Option<Files>,
+    pub(super) files: Option<CertificateFiles>,
     pub(super) stop: CancellationToken,
     is_local: bool,
     is_forced: bool,
@@ -54,18 +55,18 @@ pub(in crate::member) struct Archiver {
 }
 
 struct State {
-    own: Standing,
+    own: ArchiveState,
     /// The last time at which the archive had all of this member's revisions.
     caught_up: Instant,
     /// The time at which the last upload round ended.
     turned: Instant,
     /// The other member that writes the archive, and its last reported state.
-    other: Option<(MemberId, Standing)>,
+    other: Option<(MemberId, ArchiveState)>,
     /// The newest revision that is known to be restorable.
     archived: i64,
     /// The error of this member's last verification, and the last verification that the archive had
     /// recorded at that time.
-    unverified: Option<(Error, Option<Check>)>,
+    unverified: Option<(Error, Option<VerificationResult>)>,
 }
 
 impl Archiver {
@@ -73,7 +74,7 @@ impl Archiver {
         settings: Option<&Settings>,
         (replica, peers): (&Replica, &Transport),
         data_dir: PathBuf,
-        files: Option<Files>,
+        files: Option<CertificateFiles>,
         is_forced: bool,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
@@ -81,7 +82,7 @@ impl Archiver {
         let is_local = settings.is_some_and(|it| it.location == Location::Local);
         let settings = settings.map(|it| it.clone().in_data_dir(&data_dir));
         let url = settings.as_ref().map(|it| it.location.to_string()).unwrap_or_default();
-        let own = Standing { url, ..Standing::default() };
+        let own = ArchiveState { url, ..ArchiveState::default() };
         Arc::new(Archiver {
             settings,
             replica: replica.clone(),
@@ -107,26 +108,26 @@ impl Archiver {
     /// Registers the queries with which peers read the archive state and request an upload.
     pub(super) fn register(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        self.peers.queries().register(STANDING, move |()| std::future::ready(Ok(this.standing())));
+        self.peers.queries().register(STANDING, move |()| std::future::ready(Ok(this.own_state())));
         let this = Arc::clone(self);
-        self.peers.queries().register(TURN, move |relist| {
+        self.peers.queries().register(UPLOAD_QUERY, move |relist| {
             let this = Arc::clone(&this);
-            async move { Ok(this.turn(relist, true).await) }
+            async move { Ok(this.upload_round(relist, true).await) }
         });
     }
 
     /// Chooses the writer and runs upload rounds, forever.
     pub(super) async fn run(self: &Arc<Self>) {
         while self.replica.ready().await.is_err() {
-            self.choose().await;
+            self.choose_writer().await;
             sleep(PAUSE_MIN).await;
         }
         loop {
             let leader = self.replica.status().leader.unwrap_or(MemberId(0));
-            self.choose().await;
-            let standing = self.turn(false, true).await;
+            self.choose_writer().await;
+            let standing = self.upload_round(false, true).await;
             sleep(PAUSE_MIN).await;
-            let pause = if standing.is_writing_base { BASE_CHECK_EVERY } else { TURN_EVERY };
+            let pause = if standing.is_writing_base { BASE_CHECK_EVERY } else { UPLOAD_INTERVAL };
             let may_hurry = standing.writes && standing.problem.is_none();
             tokio::select! {
                 () = sleep(pause - PAUSE_MIN) => {}
@@ -142,7 +143,7 @@ impl Archiver {
         let is_bucket = self.settings.as_ref().is_some_and(|it| it.location.is_bucket());
         if !self.stop.is_cancelled() && (is_bucket || self.state.lock().own.writes) {
             let revision = self.replica.reader().revision();
-            let uploaded = timeout(LAST_TURN_WITHIN, self.upload_until(revision)).await;
+            let uploaded = timeout(LAST_UPLOAD_TIMEOUT, self.upload_until(revision)).await;
             let (event, archived) = ("archive_incomplete", self.state.lock().archived);
             if let Err(why) = uploaded.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
                 let hint = "keep the data directory until a member has run again";
@@ -163,10 +164,10 @@ impl Archiver {
     /// Uploads what this member can without a quorum, and then requests uploads from the writing
     /// member until the archive has `revision`.
     async fn upload_until(self: &Arc<Self>, revision: i64) -> Result<(), String> {
-        self.turn(false, false).await;
+        self.upload_round(false, false).await;
         let has_all = || self.state.lock().archived >= revision;
         while !has_all() {
-            let standing = self.flush(false, LAST_TURN_WITHIN).await.map_err(|why| why.what)?;
+            let standing = self.flush(false, LAST_UPLOAD_TIMEOUT).await.map_err(|why| why.what)?;
             match standing.problem.clone() {
                 Some(why) if !has_all() => return Err(why.what),
                 None if standing.restorable() < revision => {}
@@ -187,33 +188,33 @@ impl Archiver {
         done.ok().flatten().ok_or_else(|| Fault::Interrupted.error("the member stops", "try again"))
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn own_state(&self) -> ArchiveState {
         let (state, revision) = (self.state.lock(), self.replica.reader().revision());
         let own = &state.own;
         let has_all = own.restorable() >= revision;
         // An upload round that hangs reports no problem, so the time counts too.
         let behind = state.caught_up.elapsed();
-        let is_level = has_all && own.problem.is_none() && behind < 3 * TURN_EVERY;
+        let is_level = has_all && own.problem.is_none() && behind < 3 * UPLOAD_INTERVAL;
         let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
-        let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * TURN_EVERY;
+        let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * UPLOAD_INTERVAL;
         let last = state.other.as_ref().map_or(own, |(_, writer)| writer).last_check();
         let is_overtaken = |known| last != known && last.is_some_and(|last| last.passed);
         let unverified = state.unverified.clone().filter(|(_, known)| !is_overtaken(*known));
         let unverified = unverified.map(|(why, _)| why);
-        Standing { behind_seconds, is_writing_base, unverified, ..own.clone() }
+        ArchiveState { behind_seconds, is_writing_base, unverified, ..own.clone() }
     }
 
     /// Records the outcome of a verification in memory, because the archive may have failed to
     /// record a failure.
     pub(super) fn set_unverified(&self, failure: Option<Error>) {
-        let last = self.of_writer().last_check();
+        let last = self.writer_state().last_check();
         self.state.lock().unverified = failure.map(|why| (why, last));
     }
 
     /// Returns the last known archive state of the member that writes the archive.
-    pub(super) fn of_writer(&self) -> Standing {
+    pub(super) fn writer_state(&self) -> ArchiveState {
         let other = self.state.lock().other.clone();
-        other.map_or_else(|| self.standing(), |(_, standing)| standing)
+        other.map_or_else(|| self.own_state(), |(_, standing)| standing)
     }
 
     /// Makes the writing member run an upload round now, and returns that member's archive state.
@@ -221,15 +222,15 @@ impl Archiver {
         self: &Arc<Self>,
         relist: bool,
         limit: Duration,
-    ) -> Result<Standing, Error> {
-        self.choose().await;
+    ) -> Result<ArchiveState, Error> {
+        self.choose_writer().await;
         let other = self.state.lock().other.as_ref().map(|(member, _)| *member);
         let standing = match other {
-            None => timeout(limit, self.turn(relist, true))
+            None => timeout(limit, self.upload_round(relist, true))
                 .await
                 .map_err(|_elapsed| "timed out".to_owned()),
             Some(member) => {
-                let answer = self.peers.query(member, TURN, &relist, limit).await;
+                let answer = self.peers.query(member, UPLOAD_QUERY, &relist, limit).await;
                 answer.map_err(|why| why.message().to_owned())
             }
         };
@@ -256,7 +257,7 @@ impl Archiver {
 
     /// Decides which member writes the archive. While that cannot be determined, the role is
     /// unchanged.
-    async fn choose(&self) {
+    async fn choose_writer(&self) {
         let Some(settings) = &self.settings else { return };
         let (me, reader) = (self.replica.identity().member, self.replica.reader());
         if !settings.location.is_bucket() {
@@ -267,7 +268,8 @@ impl Archiver {
         let lower = reader.members().into_iter().map(|it| MemberId(it.id)).filter(|it| *it < me);
         let url = settings.location.to_string();
         for member in [leader].into_iter().chain(lower).take_while(|member| *member != me) {
-            match self.peers.query::<_, Standing>(member, STANDING, &(), ANSWER_WITHIN).await {
+            match self.peers.query::<_, ArchiveState>(member, STANDING, &(), RESPONSE_TIMEOUT).await
+            {
                 Ok(standing) if standing.url == url => {
                     return self.set_role(false, Some((member, standing)));
                 }
@@ -278,8 +280,8 @@ impl Archiver {
         self.set_role(true, None);
     }
 
-    fn set_role(&self, writes: bool, other: Option<(MemberId, Standing)>) {
-        if let Some((_, Standing { summary: Some(summary), index, .. })) = &other {
+    fn set_role(&self, writes: bool, other: Option<(MemberId, ArchiveState)>) {
+        if let Some((_, ArchiveState { summary: Some(summary), index, .. })) = &other {
             self.replica.journal().forget_through(summary.revision, *index);
         }
         if !writes {
@@ -295,14 +297,15 @@ impl Archiver {
             let behind = state.other.as_ref().map_or(0, |(_, other)| other.behind_seconds);
             let now = Instant::now();
             state.caught_up = now.checked_sub(Duration::from_secs(behind)).unwrap_or(now);
-            state.own = Standing { url: state.own.url.clone(), writes, ..Standing::default() };
+            state.own =
+                ArchiveState { url: state.own.url.clone(), writes, ..ArchiveState::default() };
         }
         state.other = other;
     }
 
     /// Runs one upload round if this member is the writer, and returns its archive state. `relist`
     /// forces a new listing. Without `may_wait`, the round does not wait for a quorum.
-    async fn turn(self: &Arc<Self>, relist: bool, may_wait: bool) -> Standing {
+    async fn upload_round(self: &Arc<Self>, relist: bool, may_wait: bool) -> ArchiveState {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
         let (this, has_timeline) =
             (Arc::clone(self), slot.iter().any(|it| it.timeline().is_some()));
@@ -312,14 +315,15 @@ impl Archiver {
                 let resign = move || this.set_archived(slot.as_mut().and_then(Writer::resign));
                 self.blocking(resign).await.ok();
             }
-            return self.standing();
+            return self.own_state();
         }
-        let Ok(Some(mut slot)) = self.blocking(move || this.survey(slot, relist)).await else {
-            return self.standing();
+        let Ok(Some(mut slot)) = self.blocking(move || this.open_and_list(slot, relist)).await
+        else {
+            return self.own_state();
         };
         let (this, began) = (Arc::clone(self), Instant::now());
         let is_current =
-            may_wait && timeout(ANSWER_WITHIN, self.replica.probe_read()).await == Ok(true);
+            may_wait && timeout(RESPONSE_TIMEOUT, self.replica.probe_read()).await == Ok(true);
         let turn = move || {
             let outcome = slot.as_mut().map_or(Ok(()), |writer| writer.turn(is_current));
             this.set_archived(slot.as_ref().and_then(Writer::restorable));
@@ -328,14 +332,14 @@ impl Archiver {
             }
         };
         self.blocking(turn).await.ok();
-        self.standing()
+        self.own_state()
     }
 
     fn set_archived(&self, revision: Option<i64>) {
         self.state.lock().archived = revision.unwrap_or(0);
     }
 
-    fn survey(&self, mut slot: Slot, relist: bool) -> Option<Slot> {
+    fn open_and_list(&self, mut slot: WriterGuard, relist: bool) -> Option<WriterGuard> {
         let settings = self.settings.as_ref()?;
         let open = || {
             let archive = Archive::open_as(settings, Role::Writer, self.stop.clone())?;
@@ -387,7 +391,7 @@ impl Archiver {
         }
         let others = writer.map(|it| it.others.clone()).unwrap_or_default();
         let is_writing_base = writer.is_some_and(Writer::is_writing_base);
-        state.own = Standing {
+        state.own = ArchiveState {
             summary,
             others,
             is_whole,

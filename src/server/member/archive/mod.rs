@@ -22,6 +22,10 @@ mod verification;
 pub(super) use archiver::Archiver;
 pub use archiver::STANDING;
 pub use queries::STATUS;
-pub use standing::{Standing, describe};
+pub use standing::{ArchiveState, describe};
 pub use start::{OldArchive, old_archive};
 pub use verification::VERIFY;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::ArchiveState as Standing;

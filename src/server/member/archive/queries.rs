@@ -14,10 +14,13 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::archiver::Archiver;
-use super::standing::Standing;
+use super::standing::ArchiveState;
 use super::verification::VERIFY;
 use crate::member::status::{Notes, Observer};
-use kat_archive::{Archive, Error, Fault, Listed, Open, Past, Scratch, Settings, history, undo};
+use kat_archive::{
+    Archive, ArchiveListing, Error, Fault, HistoryReader, ListArchive, Scratch, Settings, history,
+    undo,
+};
 use kat_wire::api::Api;
 
 pub const STATUS: &str = "archive.status";
@@ -25,11 +28,11 @@ pub const STATUS: &str = "archive.status";
 /// The timeout for the upload that brings the archive up to date before a query.
 pub(super) const FLUSH_WITHIN: Duration = Duration::from_secs(8);
 /// The timeout for the archive's first response, if the query can do without the archive.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 
 /// Limits the concurrent archive reads in this process. Further queries wait.
-static READS: Semaphore = Semaphore::const_new(2);
+static ARCHIVE_READ_PERMITS: Semaphore = Semaphore::const_new(2);
 
 impl Archiver {
     /// Registers the queries, the status and the gauges, and returns the task of the archive.
@@ -45,15 +48,15 @@ impl Archiver {
         self.serve(undo::QUERY, Archiver::undo);
         let this = Arc::clone(self);
         if self.settings.is_some() {
-            observer.add(move |notes: &mut Notes| this.standing().note(notes));
+            observer.add(move |notes: &mut Notes| this.own_state().note(notes));
         }
         let this = Arc::clone(self);
-        api.add_gauges(move || this.standing().gauges());
+        api.add_gauges(move || this.own_state().gauges());
         let this = Arc::clone(self);
         async move {
             let _stop = this.stop.clone().drop_guard();
             match this.settings {
-                Some(_) => drop(tokio::join!(this.run(), this.check())),
+                Some(_) => drop(tokio::join!(this.run(), this.run_verifications())),
                 None => std::future::pending().await,
             }
         }
@@ -73,7 +76,7 @@ impl Archiver {
         });
     }
 
-    pub(super) fn require(&self) -> Result<Settings, Error> {
+    pub(super) fn require_settings(&self) -> Result<Settings, Error> {
         let fix =
             "set KAT_ARCHIVE for the members, or archive.url in cluster.kat, and restart them";
         self.settings.clone().ok_or_else(|| Fault::Usage.error("this member has no archive", fix))
@@ -88,24 +91,24 @@ impl Archiver {
         &self,
         work: impl FnOnce(CancellationToken) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (turn, stop) = (READS.acquire().await, self.stop.child_token());
+        let (turn, stop) = (ARCHIVE_READ_PERMITS.acquire().await, self.stop.child_token());
         let _guard = stop.clone().drop_guard();
         self.blocking(move || (work(stop), turn).0).await?
     }
 
-    async fn status(self: Arc<Self>) -> Result<Standing, Error> {
-        self.require()?;
+    async fn status(self: Arc<Self>) -> Result<ArchiveState, Error> {
+        self.require_settings()?;
         let writer = self.flush(true, FLUSH_WITHIN).await.unwrap_or_else(|why| {
-            let known = self.of_writer();
-            Standing { problem: known.problem.clone().or(Some(why)), ..known }
+            let known = self.writer_state();
+            ArchiveState { problem: known.problem.clone().or(Some(why)), ..known }
         });
-        Ok(Standing { unverified: self.standing().unverified.or(writer.unverified), ..writer })
+        Ok(ArchiveState { unverified: self.own_state().unverified.or(writer.unverified), ..writer })
     }
 
     /// Runs work with access to the cluster's past revisions, from the store and the archive.
     pub(super) async fn with_past<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Past) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&HistoryReader) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let (this, runtime) = (Arc::clone(self), Handle::current());
         self.read(move |stop| {
@@ -113,7 +116,7 @@ impl Archiver {
                 .settings
                 .clone()
                 .map(|settings| this.clone().opener(settings, runtime, stop.clone()));
-            work(&Past::new(Some(this.replica.clone()), open, this.scratch(), stop))
+            work(&HistoryReader::new(Some(this.replica.clone()), open, this.scratch(), stop))
         })
         .await
     }
@@ -124,11 +127,11 @@ impl Archiver {
         settings: Settings,
         runtime: Handle,
         stop: CancellationToken,
-    ) -> Open {
+    ) -> ListArchive {
         Box::new(move |reach, waits| {
             let (this, limit) =
-                (Arc::clone(&self), if waits { FLUSH_WITHIN } else { ANSWER_WITHIN });
-            let writer = runtime.spawn(async move { this.close_hole(limit).await });
+                (Arc::clone(&self), if waits { FLUSH_WITHIN } else { RESPONSE_TIMEOUT });
+            let writer = runtime.spawn(async move { this.upload_missing_revisions(limit).await });
             let writer = futures::executor::block_on(writer).unwrap_or_default();
             let stop = stop.child_token();
             let archive = Archive::open(&settings, stop.clone())?;
@@ -148,14 +151,14 @@ impl Archiver {
             let none = Fault::NotCovered
                 .error("the archive has no objects of this cluster yet", "try again");
             let own = own.cloned().ok_or(writer.problem.unwrap_or(none))?;
-            Ok(Listed { archive, own, others })
+            Ok(ArchiveListing { archive, own, others })
         })
     }
 
     /// If revisions lie between the archive's newest and this member's oldest, makes the writer
     /// upload them. Returns the writer's archive state.
-    async fn close_hole(self: &Arc<Self>, limit: Duration) -> Standing {
-        let (writer, replica) = (self.of_writer(), &self.replica);
+    async fn upload_missing_revisions(self: &Arc<Self>, limit: Duration) -> ArchiveState {
+        let (writer, replica) = (self.writer_state(), &self.replica);
         if writer.restorable() + 1 >= replica.journal().oldest(replica.reader()) {
             return writer;
         }

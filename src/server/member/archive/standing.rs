@@ -1,9 +1,9 @@
-//! [`Standing`]: the state of a member's archive, in the status and in the metrics.
+//! [`ArchiveState`]: the state of a member's archive, in the status and in the metrics.
 
 use serde::{Deserialize, Serialize};
 
 use crate::member::status::{Health, Notes, UNTIL_DELETED};
-use kat_archive::{Check, Error, Fault, Summary, now_millis, short_time};
+use kat_archive::{Error, Fault, Summary, VerificationResult, now_millis, short_time};
 use kat_proto::units::{duration, size};
 use kat_wire::api::Gauge;
 
@@ -15,7 +15,7 @@ const BASE_SECONDS_MAX: u64 = 1800;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Standing {
+pub struct ArchiveState {
     /// The location of the archive; empty if the member has no archive.
     pub url: String,
     /// Whether this member writes the archive. If not, it reports only its URL and its own errors.
@@ -58,12 +58,12 @@ pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
     )
 }
 
-impl Standing {
+impl ArchiveState {
     pub fn has_failed_check(&self) -> bool {
         self.unverified.is_some() || self.last_check().is_some_and(|check| !check.passed)
     }
 
-    pub(super) fn last_check(&self) -> Option<Check> {
+    pub(super) fn last_check(&self) -> Option<VerificationResult> {
         self.summary.as_ref()?.last_check
     }
 

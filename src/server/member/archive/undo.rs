@@ -11,20 +11,20 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::archiver::Archiver;
-use kat_archive::{Error, Fault, Past, undo};
+use kat_archive::{Error, Fault, HistoryReader, undo};
 use kat_core::store::{Caller, Reply, Request};
 
 /// The key prefix that a KAT node reserves for its own data.
 const NODE_KEYS: &str = "/kat/";
 /// The time that Kubernetes gets to react to a restored namespace. The wait is repeated while
 /// Kubernetes deletes objects.
-const LOOK_AFTER: Duration = Duration::from_secs(5);
-const LOOKS_MAX: usize = 6;
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
+const RECHECKS_MAX: usize = 6;
 
-const AGAIN: &str = "run the same command again: it changes no key twice";
+const RETRY_ADVICE: &str = "run the same command again: it changes no key twice";
 
 fn stopped(why: impl Display) -> Error {
-    Fault::Unreachable.error(format!("the undo has stopped: {why}"), AGAIN)
+    Fault::Unreachable.error(format!("the undo has stopped: {why}"), RETRY_ADVICE)
 }
 
 impl Archiver {
@@ -34,7 +34,7 @@ impl Archiver {
     ) -> Result<undo::Report, Error> {
         self.replica.linearize().await.map_err(stopped)?;
         let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEYS));
-        let plan = move |past: &Past| undo::plan(past, &target, internal);
+        let plan = move |past: &HistoryReader| undo::plan(past, &target, internal);
         let undo::Plan { mut report, txns, expected } = self.with_past(plan).await?;
         let (caller, reader) =
             (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());
@@ -42,8 +42,9 @@ impl Archiver {
         for steps in txns.iter().filter(|_| arguments.confirm) {
             let request = Request::Txn(undo::txn(steps));
             if reader.exceeds_quota(&request) || !reader.alarms().is_empty() {
-                let fix =
-                    format!("see kat-agent status; make room and clear the alarm; then {AGAIN}");
+                let fix = format!(
+                    "see kat-agent status; make room and clear the alarm; then {RETRY_ADVICE}"
+                );
                 return Err(Fault::Full
                     .error("the undo has stopped: the store is full, or has an alarm", fix));
             }
@@ -64,8 +65,8 @@ impl Archiver {
             );
         }
         if let Some(expected) = expected.filter(|_| arguments.confirm) {
-            let pause = if txns.is_empty() { Duration::ZERO } else { LOOK_AFTER };
-            report.lost = Some(self.look_again(expected, pause).await?);
+            let pause = if txns.is_empty() { Duration::ZERO } else { RECHECK_DELAY };
+            report.lost = Some(self.find_lost_objects(expected, pause).await?);
         }
         txns.iter().enumerate().for_each(|(at, steps)| report.count(steps, responses.get(at)));
         match report.loss() {
@@ -76,13 +77,13 @@ impl Archiver {
 
     /// Returns the restored objects of a Kubernetes namespace that are missing again, each with the
     /// reason. Checks after each `pause`, until no more go missing.
-    async fn look_again(
+    async fn find_lost_objects(
         &self,
-        expected: undo::Expected,
+        expected: undo::ExpectedObjects,
         pause: Duration,
     ) -> Result<BTreeMap<String, String>, Error> {
         let (expected, mut lost) = (Arc::new(expected), BTreeMap::new());
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..RECHECKS_MAX {
             sleep(pause).await;
             self.replica.linearize().await.map_err(stopped)?;
             let (expected, reader) = (Arc::clone(&expected), self.replica.reader().clone());

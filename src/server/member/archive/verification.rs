@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::archiver::Archiver;
 use super::queries::FLUSH_WITHIN;
-use kat_archive::verify::{self, Expected, Verified};
-use kat_archive::{Archive, Error, Fault, Reach, Role, Settings, now_millis};
+use kat_archive::verify::{self, ExpectedState, VerifyReport};
+use kat_archive::{Archive, Error, Fault, ListingDepth, Role, Settings, now_millis};
 
 pub const VERIFY: &str = "archive.verify";
 
@@ -24,13 +24,13 @@ const HOUR: Duration = Duration::from_secs(3600);
 const DAY_MILLIS: u64 = 24 * 3_600_000;
 /// The offset between the members' verification times, in milliseconds. Once one member has
 /// verified, the others skip their verification.
-const STEP_MILLIS: u64 = 600_000;
+const MEMBER_STAGGER_MILLIS: u64 = 600_000;
 
 impl Archiver {
     /// Verifies the archive's newest state against the store. Retries twice if a compaction
     /// interrupts the attempt.
-    pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<Verified, Error> {
-        let settings = self.require()?;
+    pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<VerifyReport, Error> {
+        let settings = self.require_settings()?;
         let is_overtaken = |why: &Error| why.fault == Fault::Interrupted;
         let mut outcome = self.verify_once(settings.clone(), all).await;
         for _ in 0..2 {
@@ -55,7 +55,7 @@ impl Archiver {
         self: &Arc<Self>,
         settings: Settings,
         all: bool,
-    ) -> Result<Verified, Error> {
+    ) -> Result<VerifyReport, Error> {
         let reader = self.replica.reader().clone();
         let (before, reader) = self.blocking(move || (reader.cut(), reader)).await?;
         let writer = loop {
@@ -73,19 +73,19 @@ impl Archiver {
         let (scratch, summary) = (self.scratch(), writer.summary.unwrap_or_default());
         self.read(move |stop| {
             let (timeline, revision) = (&*summary.timeline, summary.revision);
-            let expected = Expected { reader: &reader, before: &before, timeline, revision };
+            let expected = ExpectedState { reader: &reader, before: &before, timeline, revision };
             verify::against(&Archive::open(&settings, stop)?, &expected, &scratch, all)
         })
         .await
     }
 
     /// Verifies the archive when due, and checks hourly that this member could take over as writer.
-    pub(super) async fn check(self: &Arc<Self>) {
+    pub(super) async fn run_verifications(self: &Arc<Self>) {
         let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
         let mut pause = CHECK_EVERY;
         sleep(FIRST_CHECK_AFTER).await;
-        while let Ok(settings) = self.require() {
-            let is_standby = !self.standing().writes && settings.location.is_bucket();
+        while let Ok(settings) = self.require_settings() {
+            let is_standby = !self.own_state().writes && settings.location.is_bucket();
             if is_standby && next_access <= Instant::now() {
                 let problem = self.check_access(settings).await.err();
                 next_access =
@@ -95,7 +95,7 @@ impl Archiver {
                 self.set_standby_problem(problem.filter(is_own));
             }
             if next_verify <= Instant::now() && self.is_verification_due() {
-                let has_passed = self.verify_in_turn().await;
+                let has_passed = self.verify_scheduled().await;
                 pause = if has_passed { CHECK_EVERY } else { HOUR.min(2 * pause) };
                 next_verify = Instant::now() + if has_passed { HOUR } else { pause };
             }
@@ -104,17 +104,17 @@ impl Archiver {
     }
 
     async fn check_access(&self, settings: Settings) -> Result<(), Error> {
-        let own = self.of_writer().summary.map(|it| it.timeline);
+        let own = self.writer_state().summary.map(|it| it.timeline);
         self.read(move |stop| {
             let archive = Archive::open_as(&settings, Role::Writer, stop)?;
-            let all = archive.list(Reach::Revision(i64::MAX))?;
+            let all = archive.list(ListingDepth::Revision(i64::MAX))?;
             let own = all.iter().rfind(|it| own.as_ref().is_none_or(|own| *it.name == **own));
             own.map_or(Ok(()), |own| archive.check_access(own))
         })
         .await
     }
 
-    async fn verify_in_turn(self: &Arc<Self>) -> bool {
+    async fn verify_scheduled(self: &Arc<Self>) -> bool {
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
         let outcome = match self.scratch().has_room(3 * store_bytes) {
             true => Arc::clone(self).verify(false).await.map_err(|why| why.what),
@@ -134,7 +134,7 @@ impl Archiver {
     /// Returns whether this member should verify the archive now. Followers are due first, so the
     /// leader verifies only if none of them can.
     fn is_verification_due(&self) -> bool {
-        let writer = self.of_writer();
+        let writer = self.writer_state();
         let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
         let Some(summary) = writer.summary.filter(|_| is_steady) else { return false };
         let (me, leader) = (self.replica.identity().member.0, self.replica.status().leader);
@@ -143,11 +143,13 @@ impl Archiver {
         let rank: u64 = members.iter().map(|it| u64::from(is_before(it.id))).sum();
         let (since, pause) = match summary.last_check {
             Some(check) if check.passed => (check.millis, DAY_MILLIS),
-            Some(check) => (check.millis, STEP_MILLIS / 10),
-            None => (summary.spans.first().map_or(0, |span| span.from_millis), STEP_MILLIS),
+            Some(check) => (check.millis, MEMBER_STAGGER_MILLIS / 10),
+            None => {
+                (summary.spans.first().map_or(0, |span| span.from_millis), MEMBER_STAGGER_MILLIS)
+            }
         };
         // A timestamp in the future is wrong, and must not delay the verification.
-        let is_late = now_millis().abs_diff(since) > pause + rank * STEP_MILLIS;
-        is_late || self.standing().unverified.is_some()
+        let is_late = now_millis().abs_diff(since) > pause + rank * MEMBER_STAGGER_MILLIS;
+        is_late || self.own_state().unverified.is_some()
     }
 }

@@ -17,13 +17,13 @@ use crate::member::member::{create, inspect_engines, stores};
 use crate::member::origin::Origin;
 use crate::member::{kept, samples, scrub};
 use crate::process::can_restart;
-use kat_core::engine::{Cause, Flaw, Generations as _, Panic, free_bytes, pinned, synced};
-use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed, SystemClock};
-use kat_core::store::Mark;
+use kat_core::engine::{Cause, Generations as _, Panic, ScrubError, free_bytes, pinned, synced};
+use kat_core::replica::{Clock, Engines, Identity, Replica, ScrubResult, SystemClock};
+use kat_core::store::ScrubMark;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::paths::unless_missing;
 use kat_proto::units::size;
-use kat_upkeep::{Files, Host, Place};
+use kat_upkeep::{Files, Host, MemberPath};
 use kat_wire::api::Transport;
 
 pub(super) struct Disk {
@@ -32,8 +32,8 @@ pub(super) struct Disk {
     owns_process: bool,
     /// The result of [`contents`] at startup: whether there was a member, and a raft log.
     contents: [bool; 2],
-    /// Held while [`Place::Pending`] is written. The panic hook and the task that waits for a crash
-    /// both write it, and would rename the same temporary file.
+    /// Held while [`MemberPath::Pending`] is written. The panic hook and the task that waits for a
+    /// crash both write it, and would rename the same temporary file.
     pending: Mutex<()>,
 }
 
@@ -59,31 +59,39 @@ impl Host for Disk {
         })
     }
 
-    async fn scrub(&self, replica: Replica, mark: Option<Mark>, done: Arc<AtomicU64>) -> Scrubbed {
+    async fn scrub(
+        &self,
+        replica: Replica,
+        mark: Option<ScrubMark>,
+        done: Arc<AtomicU64>,
+    ) -> ScrubResult {
         let read = scrub::read(replica, mark, done).await;
-        read.unwrap_or_else(|why| Scrubbed { store: Some(Flaw::Unread(why)), ..<_>::default() })
+        read.unwrap_or_else(|why| ScrubResult {
+            store: Some(ScrubError::Unread(why)),
+            ..<_>::default()
+        })
     }
 
-    fn path(&self, place: Place) -> PathBuf {
+    fn path(&self, place: MemberPath) -> PathBuf {
         files::path(&self.data_dir, place)
     }
 
-    fn exists(&self, place: Place) -> bool {
+    fn exists(&self, place: MemberPath) -> bool {
         self.path(place).exists()
     }
 
-    fn load(&self, file: Place) -> io::Result<Vec<u8>> {
+    fn load(&self, file: MemberPath) -> io::Result<Vec<u8>> {
         files::read(&self.path(file))
     }
 
-    fn save(&self, file: Place, content: Option<&[u8]>) -> Result<(), Report> {
+    fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report> {
         let path = self.path(file);
         let Some(content) = content else { return files::remove(&path) };
         // A member with an empty data directory records its repair before it is created.
-        if let Some(parent) = path.parent().filter(|_| file == Place::Repairs) {
+        if let Some(parent) = path.parent().filter(|_| file == MemberPath::Repairs) {
             pinned::create_dir_all(parent).map_err(|why| disk("write", &path, &why))?;
         }
-        let _writing = (file == Place::Pending).then(|| self.pending.lock());
+        let _writing = (file == MemberPath::Pending).then(|| self.pending.lock());
         files::write(&path, content)
     }
 
@@ -102,7 +110,8 @@ impl Host for Disk {
     }
 
     fn check_writable(&self, files: Files) -> Result<(), Report> {
-        let others = [self.existing_dir().to_owned(), self.path(Place::Repairs).with_file_name("")];
+        let others =
+            [self.existing_dir().to_owned(), self.path(MemberPath::Repairs).with_file_name("")];
         for directory in self.list(Files::Member).iter().chain(&others).filter(|it| it.is_dir()) {
             let write = || {
                 let inside = pinned::inside(directory)?;
@@ -166,7 +175,7 @@ impl Host for Disk {
     }
 
     fn keep_removed_member(&self) -> Result<(), Report> {
-        let former = self.path(Place::Former);
+        let former = self.path(MemberPath::Former);
         let keep = || {
             unless_missing(pinned::remove_dir_all(former.join(MEMBER)))?;
             pinned::create_dir_all(&former)?;
@@ -201,7 +210,7 @@ impl Disk {
         }
         let entries = fs::read_dir(&self.member_dir).into_iter().flatten().flatten();
         let stores = entries.filter(|it| it.file_name().to_string_lossy().starts_with(STATE));
-        let log = (files == Files::Member).then(|| self.path(Place::Log));
+        let log = (files == Files::Member).then(|| self.path(MemberPath::Log));
         log.into_iter().chain(stores.map(|it| it.path())).collect()
     }
 
@@ -215,7 +224,7 @@ impl Disk {
     /// crash, and overwrites nothing.
     fn move_new_cluster(&self) -> io::Result<()> {
         // The time at which the old cluster made contact is the same for each attempt.
-        let called = fs::metadata(self.path(Place::OldCluster))?.modified()?;
+        let called = fs::metadata(self.path(MemberPath::OldCluster))?.modified()?;
         let time = Timestamp::try_from(called).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         let (member_dir, name) = (&self.member_dir, format!("new-cluster-{time}"));
         let (kept, unfinished) = (member_dir.join(&name), member_dir.join(format!("{name}.new")));

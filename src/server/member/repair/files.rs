@@ -10,8 +10,8 @@ use crate::errors::{Report, disk};
 use crate::member::data_dir::{FORMER_MEMBER, LOG, MEMBER, NODE_RECORD, STATE};
 use kat_core::engine::{pinned, synced};
 use kat_proto::small_file;
-use kat_upkeep::Place;
-use kat_upkeep::repair::Known;
+use kat_upkeep::MemberPath;
+use kat_upkeep::repair::KnownPeers;
 
 /// The file with the last known member list, which a repair uses to find the peers.
 pub const PEERS: &str = "peers.json";
@@ -22,19 +22,19 @@ pub(crate) const SCRUB: &str = "scrub.json";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) fn path(data_dir: &Path, place: Place) -> PathBuf {
+pub(super) fn path(data_dir: &Path, place: MemberPath) -> PathBuf {
     let name = match place {
-        Place::Member => return data_dir.join(MEMBER),
-        Place::Former => return data_dir.join(FORMER_MEMBER),
-        Place::Log => LOG,
-        Place::Store => STATE,
-        Place::Peers => PEERS,
-        Place::Repairs => RECORD,
-        Place::Pending => "damage.json",
-        Place::Scrub => SCRUB,
-        Place::OldCluster => "old-cluster.json",
-        Place::Forced => "forced",
-        Place::Removed => "removed.json",
+        MemberPath::Member => return data_dir.join(MEMBER),
+        MemberPath::Former => return data_dir.join(FORMER_MEMBER),
+        MemberPath::Log => LOG,
+        MemberPath::Store => STATE,
+        MemberPath::Peers => PEERS,
+        MemberPath::Repairs => RECORD,
+        MemberPath::Pending => "damage.json",
+        MemberPath::Scrub => SCRUB,
+        MemberPath::OldCluster => "old-cluster.json",
+        MemberPath::Forced => "forced",
+        MemberPath::Removed => "removed.json",
     };
     let is_outside = [PEERS, RECORD].contains(&name)
         && [name, NODE_RECORD].iter().any(|name| data_dir.join(name).exists());
@@ -42,7 +42,7 @@ pub(super) fn path(data_dir: &Path, place: Place) -> PathBuf {
 }
 
 /// Writes [`PEERS`] into the empty data directory of a node.
-pub fn write_peers(data_dir: &Path, known: &Known) -> Result<(), Report> {
+pub fn write_peers(data_dir: &Path, known: &KnownPeers) -> Result<(), Report> {
     write(&data_dir.join(PEERS), format!("{:#}\n", serde_json::json!(known)).as_bytes())
 }
 

@@ -23,8 +23,8 @@ use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::units::duration;
-use kat_upkeep::Wait;
-use kat_upkeep::repair::{self, Entry, REPAIRS_MAX, Reaction, Repairer, Setup};
+use kat_upkeep::WaitReason;
+use kat_upkeep::repair::{self, PanicReaction, REPAIRS_MAX, RepairRecord, Repairer, Setup};
 use kat_upkeep::succession::is_joining;
 use kat_wire::api::Transport;
 
@@ -58,7 +58,7 @@ impl Repairs {
         if owns_process {
             let weak = Arc::downgrade(&repairer);
             on_disk_failure(Box::new(move |panic| {
-                weak.upgrade().map_or(Reaction::Exit, |repairer| repairer.on_panic(panic))
+                weak.upgrade().map_or(PanicReaction::Exit, |repairer| repairer.on_panic(panic))
             }));
         }
         Repairs { repairer, standby: Arc::default(), data_dir: data_dir.to_owned(), owns_process }
@@ -116,7 +116,7 @@ impl Repairs {
         let reader = replica.reader().clone();
         let set = transport.beacon().statefulset.get().cloned();
         member.observer().add(move |notes: &mut Notes| {
-            if let Some(Wait { reason, hint }) = set.as_ref().and_then(|set| set.wait()) {
+            if let Some(WaitReason { reason, hint }) = set.as_ref().and_then(|set| set.wait()) {
                 notes.problem(Health::Degraded, reason, hint);
             }
             note_repairs(&for_status, notes);
@@ -127,7 +127,8 @@ impl Repairs {
         async move {
             // A store that is always alone leaves the files of an earlier cluster as they are.
             if !repairer.setup().peer_urls.is_empty() {
-                let making_way = make_way(&repairer, &transport, replica.reader());
+                let making_way =
+                    repair_if_snapshot_needs_room(&repairer, &transport, replica.reader());
                 tokio::join!(repair::run(&repairer, &transport, &replica), pruning, making_way);
             }
         }
@@ -143,7 +144,11 @@ impl Repairs {
 }
 
 /// Begins a repair if the leader's snapshot fits on the disk only in place of the current store.
-async fn make_way(repairer: &Repairer, transport: &Transport, reader: &Reader) {
+async fn repair_if_snapshot_needs_room(
+    repairer: &Repairer,
+    transport: &Transport,
+    reader: &Reader,
+) {
     loop {
         if transport.refused_snapshot().await <= reader.disk_bytes() {
             repairer.report_stale();
@@ -162,7 +167,7 @@ async fn prune(member_dir: PathBuf, reader: Reader) {
 /// Adds the repairs of the last day to the status, and any repair that is waiting.
 fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
     let (name, recent, now) = (notes.name(), repairer.recent(), Timestamp::now().as_second());
-    for Entry { damage, ended, kept, .. } in &recent {
+    for RepairRecord { damage, ended, kept, .. } in &recent {
         let done = match damage.fault {
             Fault::Store => "fetched a new store",
             Fault::Log => "was replaced",
@@ -206,7 +211,7 @@ mod tests {
 
     use super::*;
     use kat_core::engine::Cause;
-    use kat_upkeep::Place;
+    use kat_upkeep::MemberPath;
     use kat_upkeep::repair::{Damage, Repair, on_crash};
 
     fn open(data_dir: &Path, setting: Repair) -> Repairs {
@@ -230,7 +235,7 @@ mod tests {
         assert_eq!(start().begin(&damage).unwrap_err().code, "KAT-E0313");
         let mut all = start().recent();
         all[0].ended = all[0].ended.map(|it| it - 25 * 3600);
-        start().host().save(Place::Repairs, Some(&serde_json::to_vec(&all).unwrap())).unwrap();
+        start().host().save(MemberPath::Repairs, Some(&serde_json::to_vec(&all).unwrap())).unwrap();
         start().begin(&damage).unwrap();
     }
 

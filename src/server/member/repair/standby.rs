@@ -77,7 +77,7 @@ impl Standby {
         let for_peers = closed_routes(beacon.clone(), identity);
         self.serve(sockets.peers, &for_peers, &self.serves_peers);
         if owns_process {
-            let keeping = keep_service(beacon.clone());
+            let keeping = keep_systemd_alive(beacon.clone());
             tokio::spawn(boxed(self.serves_clients.clone().run_until_cancelled_owned(keeping)));
         }
     }
@@ -102,7 +102,7 @@ impl Standby {
     }
 }
 
-async fn keep_service(beacon: Arc<Beacon>) {
+async fn keep_systemd_alive(beacon: Arc<Beacon>) {
     notify(&[NotifyState::Status("repairing the member")]);
     let (begin, limit) = (Instant::now(), watchdog_enabled().filter(|limit| !limit.is_zero()));
     loop {

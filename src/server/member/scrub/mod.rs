@@ -5,6 +5,12 @@
 mod reading;
 mod start;
 
-pub use kat_upkeep::scrub::{Arguments, Finding, FindingKind, Outcome, QUERY, Running, Standing};
+pub use kat_upkeep::scrub::{
+    Arguments, Finding, FindingKind, Outcome, QUERY, ScrubProgress, ScrubStatus,
+};
 pub(super) use reading::read;
 pub(super) use start::start;
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{ScrubProgress as Running, ScrubStatus as Standing};

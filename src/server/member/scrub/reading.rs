@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use kat_core::replica::{Replica, Scrubbed};
-use kat_core::store::Mark;
+use kat_core::replica::{Replica, ScrubResult};
+use kat_core::store::ScrubMark;
 
 /// The maximum read rate of a scrub.
 const BYTES_PER_SECOND: u64 = 64 << 20;
@@ -44,9 +44,9 @@ impl Drop for Stop {
 /// The thread cannot start, or the member has crashed.
 pub(in crate::member) async fn read(
     replica: Replica,
-    mark: Option<Mark>,
+    mark: Option<ScrubMark>,
     done: Arc<AtomicU64>,
-) -> Result<Scrubbed, String> {
+) -> Result<ScrubResult, String> {
     let ((running, stopped), (ending, ended)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
     let (respond, response) = oneshot::channel();
     let thread = Builder::new().name("kat-scrub".to_owned()).spawn(move || {

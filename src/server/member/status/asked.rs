@@ -1,4 +1,5 @@
-//! [`Asked`]: the member that answers a command, and whether its view is that of the cluster.
+//! [`PingResponse`]: the member that answers a command, and whether its view is that of the
+//! cluster.
 
 use std::fmt;
 
@@ -13,7 +14,7 @@ use crate::log::printable;
 /// current. Members of 0.3.0 respond with `null`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Asked {
+pub struct PingResponse {
     /// The name of the member, or its id if the name is unknown.
     pub name: String,
     /// The member's ID, in hexadecimal.
@@ -29,28 +30,28 @@ pub struct Asked {
     pub url: Option<String>,
 }
 
-impl Asked {
-    pub(super) async fn of(observer: &Observer) -> Asked {
+impl PingResponse {
+    pub(super) async fn of(observer: &Observer) -> PingResponse {
         let (own, members) = (observer.replica.identity(), observer.replica.reader().members());
         let listed = members.into_iter().find(|it| it.id == own.member.0 && !it.name.is_empty());
-        Asked {
+        PingResponse {
             name: listed.map_or(own.member.to_string(), |it| it.name),
             member: own.member.to_string(),
             cluster: own.cluster.to_string(),
             started: Some(observer.started),
-            is_current: checks::read(observer).await,
+            is_current: checks::probe_linearizable_read(observer).await,
             url: None,
         }
     }
 
     /// Whether this response and `other` cannot come from the same cluster.
-    pub fn contradicts(&self, other: &Asked) -> bool {
+    pub fn contradicts(&self, other: &PingResponse) -> bool {
         let is_other_process = self.started.zip(other.started).is_some_and(|(a, b)| a != b);
         self.cluster != other.cluster || self.member == other.member && is_other_process
     }
 }
 
-impl fmt::Display for Asked {
+impl fmt::Display for PingResponse {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = self.url.as_ref().map(|url| format!(" at {url}")).unwrap_or_default();
         let doubt =

@@ -14,7 +14,7 @@ use super::facts::{Checks, Fault};
 use super::observer::Observer;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
-use kat_upkeep::{Network as _, Responder};
+use kat_upkeep::{Network as _, PeerIdentity};
 
 /// The timeout for connecting to a peer and reading its identity.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const NO_CONNECTION: &str = "client error (Connect): ";
 const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
 /// The reason why a member cannot be reached.
-pub struct Unreached {
+pub struct PeerUnreachable {
     /// The kind of failure.
     pub fault: Fault,
     /// The reason as text, for the operator.
@@ -42,7 +42,7 @@ pub(super) async fn run(observer: &Observer) -> Checks {
     let mut voters = observer.replica.reader().members();
     voters.retain(|member| member.id != me && !member.is_learner);
     let links = join_all(voters.iter().map(|voter| reach(observer, voter)));
-    let (is_current, links) = tokio::join!(read(observer), links);
+    let (is_current, links) = tokio::join!(probe_linearizable_read(observer), links);
     let mut checks = Checks {
         is_current,
         stalled_seconds: observer.timeline.stalled_seconds().filter(|_| !is_current),
@@ -60,12 +60,12 @@ pub(super) async fn run(observer: &Observer) -> Checks {
 }
 
 /// Tries a linearizable read, records the result for the status, and returns whether it succeeded.
-pub(super) async fn read(observer: &Observer) -> bool {
+pub(super) async fn probe_linearizable_read(observer: &Observer) -> bool {
     let replica = &observer.replica;
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
         && timeout(APPLY_WITHIN, replica.probe_read()).await.unwrap_or(false);
-    observer.timeline.see_read(is_current);
+    observer.timeline.record_read(is_current);
     is_current
 }
 
@@ -74,13 +74,13 @@ pub(super) async fn read(observer: &Observer) -> bool {
 pub(super) async fn reach(
     observer: &Observer,
     member: &Member,
-) -> Result<(String, Responder), Unreached> {
+) -> Result<(String, PeerIdentity), PeerUnreachable> {
     // A member that has moved is dialled at its new URLs before the member list has them.
     let dialled = observer.peers.dialled_urls(MemberId(member.id));
     let urls = if dialled.is_empty() { &member.peer_ur_ls } else { &dialled };
     if urls.is_empty() {
         let reason = "it has no peer URL".to_owned();
-        return Err(Unreached { fault: Fault::Unreachable, reason });
+        return Err(PeerUnreachable { fault: Fault::Unreachable, reason });
     }
     let attempts = urls.iter().map(|url| Box::pin(reach_at(observer, MemberId(member.id), url)));
     select_ok(attempts).await.map(|(found, _)| found)
@@ -90,28 +90,28 @@ async fn reach_at(
     observer: &Observer,
     id: MemberId,
     url: &str,
-) -> Result<(String, Responder), Unreached> {
+) -> Result<(String, PeerIdentity), PeerUnreachable> {
     let found = observer.peers.identify(url, CONNECT_WITHIN).await?;
     if found.cluster != observer.replica.identity().cluster {
         let reason = "a node of another cluster answers there".to_owned();
-        return Err(Unreached { fault: Fault::OtherCluster, reason });
+        return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
     }
     if found.member.is_none() && !observer.replica.reader().is_compatible() {
         let reason = "stock etcd answers there".to_owned();
-        return Err(Unreached { fault: Fault::OtherCluster, reason });
+        return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
     }
     if let Some(other) = found.member.filter(|other| *other != id) {
         let mut members = observer.replica.reader().members().into_iter();
         let named = members.find(|it| it.id == other.0 && !it.name.is_empty());
         let name = named.map_or_else(|| format!("member {other}"), |it| it.name);
         let reason = format!("{name} answers there");
-        return Err(Unreached { fault: Fault::OtherMember, reason });
+        return Err(PeerUnreachable { fault: Fault::OtherMember, reason });
     }
     Ok((url.to_owned(), found))
 }
 
-impl From<io::Error> for Unreached {
-    fn from(error: io::Error) -> Unreached {
+impl From<io::Error> for PeerUnreachable {
+    fn from(error: io::Error) -> PeerUnreachable {
         let reason = match error.kind() {
             ErrorKind::TimedOut => "timed out".to_owned(),
             _ => reason(&error.to_string()),
@@ -124,7 +124,7 @@ impl From<io::Error> for Unreached {
             _ if TLS_WORDS.iter().any(|word| reason.contains(word)) => Fault::Untrusted,
             _ => Fault::Unreachable,
         };
-        Unreached { fault, reason }
+        PeerUnreachable { fault, reason }
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn only_a_refused_connection_suggests_a_stopped_node() {
-        let fault = |error: io::Error| Unreached::from(error).fault;
+        let fault = |error: io::Error| PeerUnreachable::from(error).fault;
         assert_eq!(fault(ErrorKind::ConnectionRefused.into()), Fault::Refused);
         assert_eq!(fault(ErrorKind::TimedOut.into()), Fault::Unreachable);
         assert_eq!(fault(ErrorKind::HostUnreachable.into()), Fault::Unreachable);

@@ -1,4 +1,4 @@
-//! [`Disk`]: the real size of a member's files, and the files that kat has set aside.
+//! [`DiskUsage`]: the real size of a member's files, and the files that kat has set aside.
 //!
 //! `dbSize` counts rows before their compression, and no other file. Code that leaves a file behind
 //! adds its name to [`SET_ASIDE`], so that the status accounts for all disk space.
@@ -51,7 +51,7 @@ const SET_ASIDE: [(&str, &str); 13] = [
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// Measures the disk usage of a member's files, and keeps the last measurement.
-pub(in crate::member) struct Disk {
+pub(in crate::member) struct DiskUsage {
     member_dir: PathBuf,
     patterns: Mutex<Vec<(PathBuf, &'static str)>>,
     last: Mutex<Option<Sizes>>,
@@ -78,9 +78,9 @@ struct SetAside {
     until: &'static str,
 }
 
-impl Disk {
-    pub(super) fn new(data_dir: &Path) -> Disk {
-        let disk = Disk {
+impl DiskUsage {
+    pub(super) fn new(data_dir: &Path) -> DiskUsage {
+        let disk = DiskUsage {
             member_dir: data_dir.join(MEMBER),
             patterns: Mutex::default(),
             last: Mutex::default(),
@@ -95,7 +95,7 @@ impl Disk {
     }
 
     /// Measures the files periodically. Never returns.
-    pub(super) async fn run(self: &Arc<Disk>, reader: &Reader) {
+    pub(super) async fn run(self: &Arc<DiskUsage>, reader: &Reader) {
         loop {
             self.measure(reader).await;
             sleep(MEASURE_EVERY).await;
@@ -103,7 +103,7 @@ impl Disk {
     }
 
     /// Measures the files on another thread.
-    pub(super) async fn measure(self: &Arc<Disk>, reader: &Reader) {
+    pub(super) async fn measure(self: &Arc<DiskUsage>, reader: &Reader) {
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let (disk, conversion_waits) = (Arc::clone(self), reader.conversion_waits());
         let measured = spawn_blocking(move || {

@@ -2,16 +2,16 @@
 
 /// A cumulative histogram of durations: each bucket's upper bound in seconds, and the number of
 /// events that took at most that long.
-pub(super) type Times = Vec<(f64, u64)>;
+pub(super) type LatencyHistogram = Vec<(f64, u64)>;
 
 /// Returns the histogram of the events between two readings of a histogram.
-pub(super) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> Times {
+pub(super) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> LatencyHistogram {
     let pairs = now.iter().zip(before);
     pairs.map(|((seconds, now), (_, before))| (*seconds, now.saturating_sub(*before))).collect()
 }
 
 /// Returns the 99th percentile in seconds, interpolated within its bucket; `None` without events.
-pub(super) fn percentile(times: &[(f64, u64)]) -> Option<f64> {
+pub(super) fn p99_seconds(times: &[(f64, u64)]) -> Option<f64> {
     let (_, all) = *times.last()?;
     let wanted = (all * 99).div_ceil(100);
     let at = times.iter().position(|(_, count)| *count >= wanted && *count > 0)?;

@@ -33,12 +33,19 @@ mod space;
 mod survey;
 mod timeline;
 
-pub use asked::Asked;
-pub use checks::{APPLY_WITHIN, ELECTION_MAX, Unreached, reason};
+pub use asked::PingResponse;
+pub use checks::{APPLY_WITHIN, ELECTION_MAX, PeerUnreachable, reason};
 pub use disk::{UNTIL_DELETED, UNTIL_FINISHED};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;
-pub(super) use serve::{for_members, register, run, try_reads};
-pub use space::{Cause, WARNING_PERCENT};
-pub use survey::{EXPIRES_SOON_SECONDS, Extra, Line, Notes, Program, Row, Survey};
+pub(super) use serve::{peer_router, register, run, try_reads};
+pub use space::{FullStoreCause, WARNING_PERCENT};
+pub use survey::{EXPIRES_SOON_SECONDS, Line, Notes, Program, Row, RowExtras, Survey};
+
+// The names that release 0.5.0 has for these types.
+#[doc(hidden)]
+pub use self::{
+    FullStoreCause as Cause, PeerUnreachable as Unreached, PingResponse as Asked,
+    RowExtras as Extra,
+};

@@ -8,12 +8,12 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::disk::Disk;
+use super::disk::DiskUsage;
 use super::facts::NodeFacts;
 use super::samples::{Sample, Samples};
-use super::space::Space;
+use super::space::FullStoreUsage;
 use super::survey::Notes;
-use super::timeline::Timeline;
+use super::timeline::StatusHistory;
 use kat_core::replica::Replica;
 use kat_wire::api::{Api, Listener, Tls, Transport};
 
@@ -28,16 +28,16 @@ pub struct Observer {
     pub(super) data_dir: PathBuf,
     pub(super) heartbeat: Duration,
     pub(super) started: Timestamp,
-    pub(super) timeline: Timeline,
+    pub(super) timeline: StatusHistory,
     pub(super) samples: Samples,
-    pub(super) space: Space,
-    pub(super) disk: Arc<Disk>,
-    additions: Mutex<Additions>,
+    pub(super) space: FullStoreUsage,
+    pub(super) disk: Arc<DiskUsage>,
+    additions: Mutex<StatusHooks>,
 }
 
 /// The status callbacks that features and the node have registered.
 #[derive(Clone, Default)]
-pub(super) struct Additions {
+pub(super) struct StatusHooks {
     pub(super) sources: Vec<Arc<Source>>,
     pub(super) completion: Option<Arc<Completion>>,
     /// The TLS settings of the listeners.
@@ -59,10 +59,10 @@ impl Observer {
             data_dir: data_dir.to_owned(),
             heartbeat,
             started: Timestamp::now(),
-            timeline: Timeline::default(),
+            timeline: StatusHistory::default(),
             samples: Samples::default(),
-            space: Space::default(),
-            disk: Arc::new(Disk::new(data_dir)),
+            space: FullStoreUsage::default(),
+            disk: Arc::new(DiskUsage::new(data_dir)),
             additions: Mutex::default(),
         })
     }
@@ -98,7 +98,7 @@ impl Observer {
         self.additions.lock().tls.extend(tls);
     }
 
-    pub(super) fn additions(&self) -> Additions {
+    pub(super) fn additions(&self) -> StatusHooks {
         self.additions.lock().clone()
     }
 

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::checks::{APPLY_WITHIN, Unreached, reach};
+use super::checks::{APPLY_WITHIN, PeerUnreachable, reach};
 use super::facts::{Fault, MemberState};
 use super::observer::Observer;
 use super::own::{self, OwnReport};
@@ -21,13 +21,13 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
 
 /// The HTTP path on the peer port at which a member reports its own status.
-pub(super) const OWN_PAGE: &str = "/kat/node";
+pub(super) const OWN_STATUS_PATH: &str = "/kat/node";
 /// The URL query string that makes a member run its checks before it reports. Older nodes do not
 /// wait that long, and do not send it.
 pub(super) const WITH_CHECKS: &str = "check";
 
 /// The timeout for a peer's status checks and response.
-const ANSWER_WITHIN: Duration = Duration::from_millis(2500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The interval at which a lagging member's applied index is polled.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
@@ -37,20 +37,20 @@ impl Observer {
         let (identity, reader) = (self.replica.identity(), self.replica.reader());
         let (listed, others): (Vec<_>, Vec<_>) =
             reader.members().into_iter().partition(|member| member.id == identity.member.0);
-        let asked = join_all(others.iter().map(|member| look(self, member)));
+        let asked = join_all(others.iter().map(|member| survey_peer(self, member)));
         let (report, mut rows) = tokio::join!(own::checked_report(self), asked);
         let mut own = Row::of(&listed.into_iter().next().unwrap_or_default());
         let (node, facts) = (&mut own.node, &report.facts);
         (node.name, node.member) = (facts.name.clone(), facts.member.clone());
         (node.role, node.is_this, node.clock_ahead_millis) = (facts.role, true, Some(0));
-        accept(&mut own, report);
+        fill_from_report(&mut own, report);
         rows.push(own);
         let (cluster, is_compatible) = (identity.cluster.to_string(), reader.is_compatible());
         Survey { cluster, now: Timestamp::now(), is_compatible, rows }
     }
 }
 
-fn accept(Row { node, extra }: &mut Row, report: OwnReport) {
+fn fill_from_report(Row { node, extra }: &mut Row, report: OwnReport) {
     let OwnReport { facts, stall, is_way_back_closed, notes } = report;
     node.version = Some(facts.version.clone());
     (node.facts, node.reason) = (Some(facts), stall);
@@ -58,9 +58,9 @@ fn accept(Row { node, extra }: &mut Row, report: OwnReport) {
     (extra.is_way_back_closed, extra.notes) = (is_way_back_closed, notes);
 }
 
-async fn look(observer: &Observer, member: &Member) -> Row {
+async fn survey_peer(observer: &Observer, member: &Member) -> Row {
     let mut row = Row::of(member);
-    let Err(Unreached { fault, reason }) = fill(observer, member, &mut row).await else {
+    let Err(PeerUnreachable { fault, reason }) = fill(observer, member, &mut row).await else {
         return row;
     };
     let mut row = Row::of(member);
@@ -73,10 +73,10 @@ async fn look(observer: &Observer, member: &Member) -> Row {
 }
 
 /// Queries a peer, and fills its row with the response.
-async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(), Unreached> {
+async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(), PeerUnreachable> {
     let commit = observer.replica.status().commit;
     let (url, found) = reach(observer, member).await?;
-    let answer = timeout(ANSWER_WITHIN, async {
+    let answer = timeout(RESPONSE_TIMEOUT, async {
         if found.member.is_none() {
             return describe_stock(observer, &url, row).await;
         }
@@ -106,8 +106,9 @@ async fn describe_stock(observer: &Observer, url: &str, row: &mut Row) -> io::Re
 
 async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
     let (sent, begin) = (Timestamp::now(), Instant::now());
-    let path = format!("{OWN_PAGE}?{WITH_CHECKS}");
-    let Some(body) = observer.peers.read_route_as_member(url, &path, ANSWER_WITHIN).await? else {
+    let path = format!("{OWN_STATUS_PATH}?{WITH_CHECKS}");
+    let Some(body) = observer.peers.read_route_as_member(url, &path, RESPONSE_TIMEOUT).await?
+    else {
         return Ok(());
     };
     // The peer read its clock at some time between the request and the response.
@@ -120,7 +121,7 @@ async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<(
     let ahead = report.facts.now.as_millisecond() - sent.as_millisecond() - half;
     observer.timeline.keep(&report.facts);
     row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
-    accept(row, report);
+    fill_from_report(row, report);
     Ok(())
 }
 

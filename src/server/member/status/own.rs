@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::facts::{Alarm, DiskSpace, Health, NodeFacts, Role};
-use super::observer::{Additions, Observer};
+use super::observer::{Observer, StatusHooks};
 use super::survey::{EXPIRES_SOON_SECONDS, Notes};
 use super::{checks, permissions};
 use crate::member::monitor::alarm_name;
@@ -39,7 +39,7 @@ pub(super) struct OwnReport {
 
 /// The parts of a status report that need disk access.
 #[derive(Default)]
-struct OnDisk {
+struct DiskFacts {
     free_bytes: Option<u64>,
     /// The validity period, in seconds since 1970, of the listener certificate that expires first.
     certificate: Option<(i64, i64)>,
@@ -56,12 +56,12 @@ pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
 
 /// Collects the member's status report, with the additions of its features and of its node.
 pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
-    let Additions { sources, completion, tls } = observer.additions();
+    let StatusHooks { sources, completion, tls } = observer.additions();
     // After a timeout, the last measurement is reported.
     let measured = timeout(OWN_TIMEOUT, observer.disk.measure(observer.replica.reader()));
     let (mut facts, on_disk, _) =
         tokio::join!(in_memory(observer), read_disk(observer, tls), measured);
-    let OnDisk { free_bytes, certificate, is_way_back_closed } = on_disk;
+    let DiskFacts { free_bytes, certificate, is_way_back_closed } = on_disk;
     facts.disk = free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < FREE_BYTES_MIN });
     let room = free_bytes.map(Transport::largest_snapshot);
     facts.snapshot_room_bytes = room.map(|it| observer.replica.reader().fitting_into(it));
@@ -135,14 +135,14 @@ async fn in_memory(observer: &Observer) -> NodeFacts {
 
 /// Reads the disk-dependent facts on a blocking thread: the disk may hang, and the calling thread
 /// may carry raft's messages.
-async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> OnDisk {
+async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
     if observer.replica.stall().is_some() {
-        return OnDisk::default();
+        return DiskFacts::default();
     }
     let (replica, data_dir) = (observer.replica.clone(), observer.data_dir.clone());
     let read = spawn_blocking(move || {
         let certificate = tls.iter().filter_map(Tls::certificate).min_by_key(|it| it.not_after);
-        OnDisk {
+        DiskFacts {
             free_bytes: Space::at(&data_dir).ok().map(|space| space.free),
             certificate: certificate.map(|it| (it.not_before, it.not_after)),
             is_way_back_closed: Some(replica.is_way_back_closed()),

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::histogram::{Times, percentile, since};
+use super::histogram::{LatencyHistogram, p99_seconds, since};
 use kat_core::budget::used_bytes;
 use kat_core::replica::Replica;
 use kat_wire::api::Api;
 
 /// The time between two samples.
-const EVERY: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: one hour of them, in less than 50 KiB.
 const SAMPLES_MAX: usize = 360;
 
@@ -69,7 +69,7 @@ struct Counts {
     puts: u64,
     gets: u64,
     /// The latency histograms of fsyncs, reads and writes.
-    times: [Times; 3],
+    times: [LatencyHistogram; 3],
 }
 
 impl Counts {
@@ -88,7 +88,7 @@ impl Counts {
     fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64, memory: u64) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
         let [sync, read, write] = [0, 1, 2].map(|at| {
-            let seconds = percentile(&since(&self.times[at], &before.times[at]));
+            let seconds = p99_seconds(&since(&self.times[at], &before.times[at]));
             seconds.map(|seconds| rounded(seconds * 1000.0))
         });
         Sample {
@@ -118,7 +118,7 @@ fn rounded(number: f64) -> f64 {
 /// Takes the samples of a member. It never returns.
 pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
     let mut before = Counts::read(replica, api);
-    let mut ticks = interval_at(before.at + EVERY, EVERY);
+    let mut ticks = interval_at(before.at + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -137,14 +137,14 @@ mod tests {
     /// Syncs and writes that took up to 2 ms.
     fn counts(at: Instant, puts: u64, syncs: u64) -> Counts {
         let times = vec![(0.002, syncs), (f64::INFINITY, syncs)];
-        Counts { at, puts, gets: 7, times: [times.clone(), Times::new(), times] }
+        Counts { at, puts, gets: 7, times: [times.clone(), LatencyHistogram::new(), times] }
     }
 
     #[test]
     fn a_sample_has_the_rates_since_the_one_before() {
         let begin = Instant::now();
         let before = counts(begin, 100, 10);
-        let sample = counts(begin + EVERY, 350, 110).since(&before, 5, 3, 4096, 9);
+        let sample = counts(begin + SAMPLE_INTERVAL, 350, 110).since(&before, 5, 3, 4096, 9);
         let (sync, read, write) = (Some(1.98), None, Some(1.98));
         let expected = Sample {
             time: 5,
@@ -158,7 +158,7 @@ mod tests {
             memory: 9,
         };
         assert_eq!(sample, expected);
-        let idle = counts(begin + EVERY, 100, 10).since(&before, 5, 3, 4096, 9);
+        let idle = counts(begin + SAMPLE_INTERVAL, 100, 10).since(&before, 5, 3, 4096, 9);
         assert_eq!((idle.puts, idle.sync), (0.0, None));
     }
 

@@ -11,10 +11,10 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::asked::Asked;
+use super::asked::PingResponse;
 use super::checks::{self, ELECTION_MAX};
 use super::observer::Observer;
-use super::others::{OWN_PAGE, WITH_CHECKS};
+use super::others::{OWN_STATUS_PATH, WITH_CHECKS};
 use super::own::{self, OwnReport};
 use super::samples;
 use super::survey::hide_names;
@@ -23,8 +23,8 @@ use super::survey::hide_names;
 const READ_EVERY: Duration = Duration::from_secs(2);
 
 /// Returns the peer port's route on which the member reports its own status.
-pub(in crate::member) fn for_members(observer: &Arc<Observer>) -> Router {
-    Router::new().route(OWN_PAGE, get(own_report)).with_state(Arc::clone(observer))
+pub(in crate::member) fn peer_router(observer: &Arc<Observer>) -> Router {
+    Router::new().route(OWN_STATUS_PATH, get(own_report)).with_state(Arc::clone(observer))
 }
 
 /// Serves the member's own status. Only a cluster member gets the names of keys and clients.
@@ -57,7 +57,7 @@ pub(in crate::member) fn register(observer: &Arc<Observer>) {
     let own = Arc::clone(observer);
     queries.register("ping", move |()| {
         let observer = Arc::clone(&own);
-        async move { Ok(Asked::of(&observer).await) }
+        async move { Ok(PingResponse::of(&observer).await) }
     });
     let own = Arc::clone(observer);
     // The argument is an age, because the clocks of the members may differ.
@@ -69,9 +69,9 @@ pub(in crate::member) fn register(observer: &Arc<Observer>) {
 
 /// A guard that unregisters a member's query handlers and status callbacks when dropped, because
 /// they keep the store open.
-struct Registered(Arc<Observer>);
+struct StatusRegistration(Arc<Observer>);
 
-impl Drop for Registered {
+impl Drop for StatusRegistration {
     fn drop(&mut self) {
         self.0.peers.queries().clear();
         self.0.clear();
@@ -81,7 +81,7 @@ impl Drop for Registered {
 /// Returns the task that collects the member's status data. Dropping it unregisters the member's
 /// queries and status callbacks.
 pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
-    let registered = Registered(Arc::clone(observer));
+    let registered = StatusRegistration(Arc::clone(observer));
     let disk = Arc::clone(&observer.disk);
     observer.api.add_gauges(move || disk.gauges());
     async move {
@@ -103,7 +103,7 @@ pub(in crate::member) async fn try_reads(observer: Arc<Observer>) {
     let (mut is_logged, mut had_leader) = (false, false);
     loop {
         sleep(READ_EVERY).await;
-        let is_current = checks::read(&observer).await;
+        let is_current = checks::probe_linearizable_read(&observer).await;
         let raft = observer.replica.status();
         let has_lasted = observer.timeline.stalled_seconds().is_some_and(|it| it >= ELECTION_MAX);
         if has_lasted && had_leader && raft.leader.is_some() && !is_logged {

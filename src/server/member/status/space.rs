@@ -11,17 +11,17 @@ use kat_core::store::{Reader, Sizes, Usage, key_text};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::AlarmType;
 use kat_proto::units::size;
-use kat_wire::api::{Load, Writer};
+use kat_wire::api::{Load, TopWriter};
 
 /// The percentage of the quota above which the status warns that the store is nearly full.
 pub const WARNING_PERCENT: i64 = 80;
 /// The percentage of the quota in use below which a defragmentation suffices, without a compaction.
-const ROOMY_PERCENT: u64 = 70;
+const DEFRAG_SUFFICES_PERCENT: u64 = 70;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The part of a full store that has to shrink, in the order of the cost of the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum FullStoreCause {
     /// Space that a compaction has freed, and that counts until a defragmentation.
     Freed,
     /// Old revisions, which a compaction frees.
@@ -30,16 +30,16 @@ pub enum Cause {
     Live,
 }
 
-impl Cause {
+impl FullStoreCause {
     /// Returns the cheapest cause whose remedy ends the warning.
-    pub fn of(in_use: u64, history: u64, quota: u64) -> Cause {
+    pub fn of(in_use: u64, history: u64, quota: u64) -> FullStoreCause {
         let (percent, limit) = (quota / 100, quota / 100 * WARNING_PERCENT.unsigned_abs());
-        if in_use < ROOMY_PERCENT * percent || in_use < limit && history < percent {
-            Cause::Freed
+        if in_use < DEFRAG_SUFFICES_PERCENT * percent || in_use < limit && history < percent {
+            FullStoreCause::Freed
         } else if in_use.saturating_sub(history) < limit {
-            Cause::History
+            FullStoreCause::History
         } else {
-            Cause::Live
+            FullStoreCause::Live
         }
     }
 }
@@ -47,9 +47,9 @@ impl Cause {
 /// The usage by prefix of a nearly full store, and the client that writes most; `None` while the
 /// store has space.
 #[derive(Default)]
-pub(super) struct Space(Mutex<Option<(Usage, Option<Writer>)>>);
+pub(super) struct FullStoreUsage(Mutex<Option<(Usage, Option<TopWriter>)>>);
 
-impl Space {
+impl FullStoreUsage {
     /// Monitors the store's usage, and logs the cause once for each `NOSPACE` alarm. Never returns.
     pub(super) async fn run(&self, reader: &Reader, load: &Load) {
         let mut is_logged = false;
@@ -94,11 +94,14 @@ fn is_nearly_full(Sizes { total, quota, .. }: Sizes) -> bool {
 
 fn log(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
     let (live, history) = (usage.live_bytes, usage.history_bytes);
-    let (cause, prefix) = match Cause::of(in_use.unsigned_abs(), history, quota.unsigned_abs()) {
-        Cause::Freed => ("space that is no longer in use", &[][..]),
-        Cause::History => ("old revisions", &*usage.history_prefix),
-        Cause::Live => ("live keys", usage.largest.first().map_or(&[][..], |it| &it.prefix)),
-    };
+    let (cause, prefix) =
+        match FullStoreCause::of(in_use.unsigned_abs(), history, quota.unsigned_abs()) {
+            FullStoreCause::Freed => ("space that is no longer in use", &[][..]),
+            FullStoreCause::History => ("old revisions", &*usage.history_prefix),
+            FullStoreCause::Live => {
+                ("live keys", usage.largest.first().map_or(&[][..], |it| &it.prefix))
+            }
+        };
     // Only the member that serves the client knows that client; all members write this line.
     let (client, prefix) = (load.writer(prefix).map(|writer| writer.client), key_text(prefix));
     let (event, hint) = ("store_full", "for the remedy, see: kat-agent status");

@@ -37,14 +37,14 @@ pub struct Row {
     /// The member's state and its own report.
     pub node: NodeStatus,
     /// The fields that `NodeStatus` does not have.
-    pub extra: Extra,
+    pub extra: RowExtras,
 }
 
 /// The fields of a member's row that cannot be added to [`NodeStatus`], because releases have
 /// exported that type.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Extra {
+pub struct RowExtras {
     /// The program that the member runs, if known.
     pub program: Option<Program>,
     /// Whether `migrate finish` has made the member's return to etcd impossible, if known.
@@ -149,7 +149,10 @@ impl Row {
             clock_ahead_millis: None,
             facts: None,
         };
-        Row { node, extra: Extra { client_urls: member.client_ur_ls.clone(), ..Extra::default() } }
+        Row {
+            node,
+            extra: RowExtras { client_urls: member.client_ur_ls.clone(), ..RowExtras::default() },
+        }
     }
 
     /// Whether the member has responded in this survey.

@@ -1,4 +1,4 @@
-//! [`Timeline`]: the part of a member's status that must be tracked over time.
+//! [`StatusHistory`]: the part of a member's status that must be tracked over time.
 //!
 //! The raft log has a histogram of its fsync times since the member started. The difference between
 //! two readings shows whether the disk is slow now. The peers' last reports are kept, because a
@@ -11,21 +11,21 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::facts::NodeFacts;
-use super::histogram::{Times, percentile, since};
+use super::histogram::{LatencyHistogram, p99_seconds, since};
 use kat_core::replica::Replica;
 
 /// How often the member checks whether it has a raft leader.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The number of leader checks between two readings of the fsync histogram. `COUNTS_MAX` readings
-/// cover five minutes.
-const LOOKS_PER_COUNT: u64 = 15;
-const COUNTS_MAX: usize = 21;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of leader checks between two readings of the fsync histogram. `SYNC_READINGS_MAX`
+/// readings cover five minutes.
+const CHECKS_PER_SYNC_READING: u64 = 15;
+const SYNC_READINGS_MAX: usize = 21;
 
 /// The status data that a member tracks over time: fsync times, periods without a leader or without
 /// reads, and the peers' last reports.
-pub(super) struct Timeline {
+pub(super) struct StatusHistory {
     started: Instant,
-    syncs: Mutex<VecDeque<Times>>,
+    syncs: Mutex<VecDeque<LatencyHistogram>>,
     /// The time since which there is no raft leader.
     leaderless: Mutex<Option<Instant>>,
     /// The time since which linearizable reads have failed.
@@ -34,9 +34,9 @@ pub(super) struct Timeline {
     others: Mutex<BTreeMap<String, NodeFacts>>,
 }
 
-impl Default for Timeline {
-    fn default() -> Timeline {
-        Timeline {
+impl Default for StatusHistory {
+    fn default() -> StatusHistory {
+        StatusHistory {
             started: Instant::now(),
             syncs: Mutex::default(),
             leaderless: Mutex::default(),
@@ -46,16 +46,16 @@ impl Default for Timeline {
     }
 }
 
-impl Timeline {
+impl StatusHistory {
     /// Observes a replica. It never returns.
     pub(super) async fn run(&self, replica: &Replica) {
-        let mut ticks = interval(LOOK_EVERY);
+        let mut ticks = interval(LEADER_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for look in 0_u64.. {
             ticks.tick().await;
-            self.see_leader(replica.status().leader.is_some());
-            if look.is_multiple_of(LOOKS_PER_COUNT) {
-                self.count(replica.counters().log_sync_times());
+            self.record_leader(replica.status().leader.is_some());
+            if look.is_multiple_of(CHECKS_PER_SYNC_READING) {
+                self.record_sync_times(replica.counters().log_sync_times());
                 let members = replica.reader().members();
                 let is_member =
                     |id: &String| members.iter().any(|it| format!("{:x}", it.id) == *id);
@@ -64,13 +64,13 @@ impl Timeline {
         }
     }
 
-    fn see_leader(&self, has_leader: bool) {
+    fn record_leader(&self, has_leader: bool) {
         let mut since = self.leaderless.lock();
         *since = if has_leader { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
     /// Records the result of a linearizable read.
-    pub(super) fn see_read(&self, has_succeeded: bool) {
+    pub(super) fn record_read(&self, has_succeeded: bool) {
         let mut since = self.stalled.lock();
         *since = if has_succeeded { None } else { since.or_else(|| Some(Instant::now())) };
     }
@@ -80,10 +80,10 @@ impl Timeline {
         self.stalled.lock().map(|since| since.elapsed().as_secs())
     }
 
-    fn count(&self, syncs: Times) {
+    fn record_sync_times(&self, syncs: LatencyHistogram) {
         let mut counts = self.syncs.lock();
         counts.push_back(syncs);
-        if counts.len() > COUNTS_MAX {
+        if counts.len() > SYNC_READINGS_MAX {
             counts.pop_front();
         }
     }
@@ -117,8 +117,8 @@ impl Timeline {
     /// there were no fsyncs then, it covers the time since the member started.
     pub(super) fn sync_p99_millis(&self, now: &[(f64, u64)]) -> Option<f64> {
         let counts = self.syncs.lock();
-        let seconds = counts.front().and_then(|before| percentile(&since(now, before)));
-        Some(1000.0 * seconds.or_else(|| percentile(now))?)
+        let seconds = counts.front().and_then(|before| p99_seconds(&since(now, before)));
+        Some(1000.0 * seconds.or_else(|| p99_seconds(now))?)
     }
 }
 
@@ -126,29 +126,29 @@ impl Timeline {
 mod tests {
     use super::*;
 
-    fn times(counts: [u64; 4]) -> Times {
+    fn times(counts: [u64; 4]) -> LatencyHistogram {
         [0.001, 0.002, 0.004, f64::INFINITY].into_iter().zip(counts).collect()
     }
 
     #[test]
     fn the_percentile_lies_between_the_bounds_of_its_bucket() {
-        assert_eq!(percentile(&times([0, 0, 0, 0])), None);
-        assert_eq!(percentile(&times([100, 100, 100, 100])), Some(0.001 * 99.0 / 100.0));
-        assert_eq!(percentile(&times([0, 98, 100, 100])), Some(0.003));
-        assert_eq!(percentile(&times([0, 0, 0, 1])), Some(0.004), "longer than all bounds");
+        assert_eq!(p99_seconds(&times([0, 0, 0, 0])), None);
+        assert_eq!(p99_seconds(&times([100, 100, 100, 100])), Some(0.001 * 99.0 / 100.0));
+        assert_eq!(p99_seconds(&times([0, 98, 100, 100])), Some(0.003));
+        assert_eq!(p99_seconds(&times([0, 0, 0, 1])), Some(0.004), "longer than all bounds");
     }
 
     #[test]
     fn only_the_last_minutes_count_if_there_were_syncs() {
-        let timeline = Timeline::default();
+        let timeline = StatusHistory::default();
         assert_eq!(timeline.sync_p99_millis(&times([0, 0, 0, 0])), None);
-        timeline.count(times([1000, 1000, 1000, 1000]));
+        timeline.record_sync_times(times([1000, 1000, 1000, 1000]));
         let quick = timeline.sync_p99_millis(&times([1000, 1000, 1000, 1000])).unwrap();
         assert!(quick < 1.0, "{quick}");
         let slow = timeline.sync_p99_millis(&times([1000, 1000, 1010, 1010])).unwrap();
         assert!(slow > 2.0, "{slow}");
-        for _ in 0..COUNTS_MAX {
-            timeline.count(times([1000, 1000, 1010, 1010]));
+        for _ in 0..SYNC_READINGS_MAX {
+            timeline.record_sync_times(times([1000, 1000, 1010, 1010]));
         }
         let later = timeline.sync_p99_millis(&times([1010, 1010, 1020, 1020])).unwrap();
         assert!(later <= 1.0, "{later}");
@@ -156,11 +156,11 @@ mod tests {
 
     #[test]
     fn a_missing_leader_is_remembered_until_there_is_one() {
-        let timeline = Timeline::default();
-        timeline.see_leader(false);
-        timeline.see_leader(false);
+        let timeline = StatusHistory::default();
+        timeline.record_leader(false);
+        timeline.record_leader(false);
         assert_eq!(timeline.leaderless_seconds(), Some(0));
-        timeline.see_leader(true);
+        timeline.record_leader(true);
         assert_eq!(timeline.leaderless_seconds(), None);
     }
 }

@@ -15,15 +15,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::responses::Responses;
+use super::responses::JsonResponses;
 use super::{json, requests, routes};
 use crate::api::blocking::run_blocking;
 use crate::api::client::ClientInfo;
 use crate::api::grpc::dispatch::Dispatcher;
-use crate::api::grpc::metadata::{drop_unread, parse_timeout};
+use crate::api::grpc::metadata::{drop_unused_headers, parse_timeout};
 use crate::api::grpc::services::Services;
-use crate::api::memory::intake::{Held, Kept};
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::intake::{RequestMemory, StreamMemory};
+use crate::api::memory::unsent::UnsentBytes;
 use crate::api::methods::{Kind, Method};
 use crate::api::services::txn_size;
 use crate::api::status;
@@ -34,7 +34,7 @@ use crate::net::respond::{JSON, respond};
 const JSON_BYTES_PER_BYTE: usize = 4;
 
 /// JSON longer than this, in bytes, is decoded on a blocking thread.
-const AT_ONCE_BYTES: usize = 64 << 10;
+const INLINE_DECODE_BYTES_MAX: usize = 64 << 10;
 
 /// The prefix of HTTP headers that become metadata of the call, without the prefix.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -47,7 +47,7 @@ struct GatewayState {
     services: Arc<Services>,
     client: ClientInfo,
     /// The counter of unsent bytes of the client's connection.
-    unsent: Arc<Unsent>,
+    unsent: Arc<UnsentBytes>,
     stop: CancellationToken,
     /// The gRPC dispatcher, created at the first call.
     dispatcher: OnceLock<Box<Dispatcher>>,
@@ -58,7 +58,7 @@ impl Gateway {
     pub(crate) fn new(
         services: Arc<Services>,
         client: &ClientInfo,
-        unsent: Arc<Unsent>,
+        unsent: Arc<UnsentBytes>,
         stop: CancellationToken,
     ) -> Gateway {
         let (client, dispatcher) = (client.through_gateway(), OnceLock::new());
@@ -115,13 +115,13 @@ impl Gateway {
         method: &'static Method,
         metadata: HeaderMap,
         messages: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Responses, Status> {
+    ) -> Result<JsonResponses, Status> {
         let GatewayState { services, client, unsent, stop, dispatcher } = &*self.0;
         let dispatcher = dispatcher.get_or_init(|| {
             let (services, unsent) = (Arc::clone(services), Arc::clone(unsent));
             Box::new(Dispatcher::new(services, client.clone(), unsent, stop.clone()))
         });
-        Responses::open((&services.member, dispatcher), method, metadata, messages).await
+        JsonResponses::open((&services.member, dispatcher), method, metadata, messages).await
     }
 
     /// Makes a call whose response is a stream. It waits for the first message, because an
@@ -168,7 +168,7 @@ impl Gateway {
         &self,
         method: &Method,
         body: Body,
-    ) -> Result<(Bytes, Option<Held>), Status> {
+    ) -> Result<(Bytes, Option<RequestMemory>), Status> {
         // The JSON and the message are in memory together, then the message and its copy.
         const COPIES: usize = 2;
         let Some(intake) = &self.0.unsent.intake else {
@@ -187,7 +187,7 @@ impl Gateway {
 
     async fn message(&self, method: &Method, body: Body) -> Result<Bytes, Status> {
         let json = requests::read_all(body, self.json_bytes_max()).await?;
-        let is_short = json.len() <= AT_ONCE_BYTES;
+        let is_short = json.len() <= INLINE_DECODE_BYTES_MAX;
         let (kind, elements_max) = (method.input.clone(), self.elements_max());
         let decode = move || json::decode(&kind, &json, elements_max);
         if is_short { decode() } else { run_blocking(decode).await? }
@@ -195,7 +195,7 @@ impl Gateway {
 
     /// The maximum number of elements in all lists of a request together.
     fn elements_max(&self) -> usize {
-        txn_size::total_max(self.0.services.member.options.txn_ops_max)
+        txn_size::total_ops_max(self.0.services.member.options.txn_ops_max)
     }
 
     /// Waits for a permit under the limit on concurrent gateway calls.
@@ -215,8 +215,8 @@ impl Gateway {
     }
 
     /// Returns an empty guard for counting memory that lasts as long as a stream.
-    pub(crate) fn kept(&self) -> Kept {
-        Kept::new(self.0.unsent.intake.as_ref())
+    pub(crate) fn stream_memory(&self) -> StreamMemory {
+        StreamMemory::new(self.0.unsent.intake.as_ref())
     }
 }
 
@@ -263,7 +263,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
         };
         metadata.append(name, value.clone());
     }
-    drop_unread(&mut metadata);
+    drop_unused_headers(&mut metadata);
     metadata
 }
 

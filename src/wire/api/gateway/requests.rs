@@ -73,9 +73,9 @@ impl Reader {
     async fn next(&mut self, bytes_max: usize) -> Option<Bytes> {
         loop {
             match self.splitter.next() {
-                Found::Object(object) => return Some(object),
-                Found::NotAnObject => return None,
-                Found::Incomplete => {}
+                SplitResult::Object(object) => return Some(object),
+                SplitResult::NotAnObject => return None,
+                SplitResult::Incomplete => {}
             }
             let piece = self.pieces.next().await?.ok()?;
             // No valid request is so large.
@@ -100,7 +100,7 @@ struct Splitter {
 }
 
 #[derive(Debug, PartialEq)]
-enum Found {
+enum SplitResult {
     Object(Bytes),
     /// More bytes are needed.
     Incomplete,
@@ -109,7 +109,7 @@ enum Found {
 }
 
 impl Splitter {
-    fn next(&mut self) -> Found {
+    fn next(&mut self) -> SplitResult {
         while let Some(byte) = self.buffer.get(self.read_bytes).copied() {
             self.read_bytes += 1;
             if self.is_string {
@@ -119,7 +119,7 @@ impl Splitter {
             }
             match byte {
                 b'{' => self.depth += 1,
-                _ if self.depth == 0 && !json::is_space(byte) => return Found::NotAnObject,
+                _ if self.depth == 0 && !json::is_space(byte) => return SplitResult::NotAnObject,
                 _ if self.depth == 0 => {}
                 b'[' => self.depth += 1,
                 b'"' => self.is_string = true,
@@ -127,13 +127,13 @@ impl Splitter {
                     self.depth -= 1;
                     if self.depth == 0 {
                         let length = std::mem::take(&mut self.read_bytes);
-                        return Found::Object(self.buffer.split_to(length).freeze());
+                        return SplitResult::Object(self.buffer.split_to(length).freeze());
                     }
                 }
                 _ => {}
             }
         }
-        Found::Incomplete
+        SplitResult::Incomplete
     }
 }
 
@@ -146,9 +146,9 @@ pub(crate) fn split(pieces: &[&[u8]]) -> Vec<Bytes> {
         splitter.buffer.extend_from_slice(piece);
         loop {
             match splitter.next() {
-                Found::Object(object) => objects.push(object),
-                Found::Incomplete => break,
-                Found::NotAnObject => return objects,
+                SplitResult::Object(object) => objects.push(object),
+                SplitResult::Incomplete => break,
+                SplitResult::NotAnObject => return objects,
             }
         }
     }
@@ -166,12 +166,12 @@ mod tests {
             splitter.buffer.extend_from_slice(piece);
             loop {
                 match splitter.next() {
-                    Found::Object(object) => {
+                    SplitResult::Object(object) => {
                         let object = String::from_utf8(object.to_vec()).unwrap();
                         objects.push(object.trim().to_owned());
                     }
-                    Found::Incomplete => break,
-                    Found::NotAnObject => return (objects, false),
+                    SplitResult::Incomplete => break,
+                    SplitResult::NotAnObject => return (objects, false),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! [`Responses`]: makes a gRPC call, and returns its messages as JSON.
+//! [`JsonResponses`]: makes a gRPC call, and returns its messages as JSON.
 //!
 //! A long message is converted field by field while it is read, so a list is never in memory as a
 //! whole. Some clients expect each line of a stream in one HTTP chunk, so a line is split only if a
@@ -21,12 +21,12 @@ use tonic::{Code, Status};
 use super::json;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::dispatch::Dispatcher;
-use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::response::Body;
 use crate::api::member::Member;
-use crate::api::memory::chunks::{PREFIX_BYTES, begin};
+use crate::api::memory::chunks::{PREFIX_BYTES, begin_grpc_message};
 use crate::api::memory::lines;
-use crate::api::memory::pool::{Counted, Pool};
+use crate::api::memory::pool::{MemoryPool, PoolReservation};
 use crate::api::methods::Method;
 
 /// Messages up to this size, in bytes, are converted in one step. It is a multiple of three, so its
@@ -36,8 +36,8 @@ const STEP_BYTES: usize = 12 << 10;
 const PART_BYTES: usize = 128 << 10;
 
 /// Reads the response messages of an open gRPC call, and converts them to JSON.
-pub(super) struct Responses {
-    pool: Option<Arc<Pool>>,
+pub(super) struct JsonResponses {
+    pool: Option<Arc<MemoryPool>>,
     method: &'static Method,
     body: Body,
     counter: ByteCounter,
@@ -59,7 +59,7 @@ struct OpenMessage {
 /// A JSON line of a stream, with its reservation in the memory pool.
 struct Line {
     json: Vec<u8>,
-    _memory: Option<Counted>,
+    _memory: Option<PoolReservation>,
 }
 
 impl AsRef<[u8]> for Line {
@@ -68,25 +68,25 @@ impl AsRef<[u8]> for Line {
     }
 }
 
-impl Responses {
+impl JsonResponses {
     /// Starts a gRPC call with these request messages.
     pub(super) async fn open(
         (member, dispatcher): (&Member, &Dispatcher),
         method: &'static Method,
         mut headers: HeaderMap,
         messages: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Responses, Status> {
+    ) -> Result<JsonResponses, Status> {
         let framed = |message: Bytes| {
-            let prefix = begin(message.len(), 0).unwrap_or_default();
+            let prefix = begin_grpc_message(message.len(), 0).unwrap_or_default();
             Ok::<_, Infallible>([&prefix[..], &message].concat())
         };
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        let body = Inbound::Gateway(axum::body::Body::from_stream(messages.map(framed)));
+        let body = InboundBody::Gateway(axum::body::Body::from_stream(messages.map(framed)));
         let mut request = Box::new(http::Request::new(body));
         (*request.uri_mut(), *request.headers_mut()) = (method.path.clone().into(), headers);
         let (parts, body) = dispatcher.respond(request).await.into_parts();
         check(&parts.headers)?;
-        Ok(Responses {
+        Ok(JsonResponses {
             pool: member.pool.clone(),
             method,
             body,
@@ -107,7 +107,7 @@ impl Responses {
     pub(super) async fn next_part(&mut self) -> Result<Bytes, Status> {
         let (mut json, kind) = (Vec::new(), &self.method.output);
         if !self.has_rest() {
-            let len = self.next_len().await?.ok_or_else(broken)?;
+            let len = self.next_len().await?.ok_or_else(truncated_response)?;
             if len <= STEP_BYTES {
                 return Ok(json::encode(kind, self.read(len).await?)?.into());
             }
@@ -181,8 +181,10 @@ impl Responses {
         }
         let mut encoded = Vec::new();
         let (tag, number) = (self.varint(&mut encoded).await?, self.varint(&mut encoded).await?);
-        let field =
-            u32::try_from(tag >> 3).ok().and_then(|it| kind.get_field(it)).ok_or_else(broken)?;
+        let field = u32::try_from(tag >> 3)
+            .ok()
+            .and_then(|it| kind.get_field(it))
+            .ok_or_else(truncated_response)?;
         if last.as_ref() == Some(&field) {
             json.push(b',');
         } else {
@@ -208,7 +210,11 @@ impl Responses {
             _ => {
                 // Encode the field alone, and cut the value out of `{"name":value}`.
                 let alone = json::encode(&kind, encoded.into())?;
-                json.extend(alone.get(field.name().len() + 4..alone.len() - 1).ok_or_else(broken)?);
+                json.extend(
+                    alone
+                        .get(field.name().len() + 4..alone.len() - 1)
+                        .ok_or_else(truncated_response)?,
+                );
             }
         }
         Ok(())
@@ -219,11 +225,11 @@ impl Responses {
         while encoded[first..].last().is_none_or(|byte| *byte >= 0x80) {
             encoded.extend_from_slice(&self.read(1).await?);
         }
-        kat_proto::varint::take(&mut &encoded[first..]).ok_or_else(broken)
+        kat_proto::varint::take(&mut &encoded[first..]).ok_or_else(truncated_response)
     }
 
     async fn read(&mut self, len: usize) -> Result<Bytes, Status> {
-        self.try_read(len).await?.ok_or_else(broken)
+        self.try_read(len).await?.ok_or_else(truncated_response)
     }
 
     /// Reads `len` bytes of the response; `None` at the end of a call that has succeeded.
@@ -257,6 +263,6 @@ fn check(headers: &HeaderMap) -> Result<(), Status> {
     Status::from_header_map(headers).filter(|it| it.code() != Code::Ok).map_or(Ok(()), Err)
 }
 
-fn broken() -> Status {
+fn truncated_response() -> Status {
     Status::internal("a response breaks off")
 }

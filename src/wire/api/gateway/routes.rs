@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use crate::api::methods::{self, Method};
 
 /// Maps each gateway path, without its `/v3/` prefix, to a gRPC method. `RangeStream` has no path.
-const TABLE: &[(&str, &str)] = &[
+const PATH_METHODS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -65,7 +65,7 @@ const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
 static ROUTES: LazyLock<BTreeMap<&str, &Method>> = LazyLock::new(|| {
     let method = |path| methods::find(path).expect("the methods are in proto/");
-    TABLE.iter().map(|(path, called)| (*path, method(called))).collect()
+    PATH_METHODS.iter().map(|(path, called)| (*path, method(called))).collect()
 });
 
 /// The gRPC method that a path calls, if it has one.
@@ -94,7 +94,7 @@ mod tests {
         });
         let unmapped: Vec<_> = unmapped.map(|method| method.path.as_str()).collect();
         assert_eq!(unmapped, ["/etcdserverpb.KV/RangeStream"]);
-        assert_eq!(ROUTES.len(), TABLE.len());
+        assert_eq!(ROUTES.len(), PATH_METHODS.len());
     }
 
     #[test]

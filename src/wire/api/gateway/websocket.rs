@@ -31,7 +31,7 @@ const BEARER: &str = "Bearer";
 const TOKEN_COOKIE: &str = "token=";
 
 /// The maximum number of buffered client messages; beyond it, the client has to wait.
-const WAITING_MAX: usize = 8;
+const BUFFERED_MESSAGES_MAX: usize = 8;
 
 /// Lines up to this size, in bytes, fit into any connection's buffers and need no reservation. The
 /// refusal of one watcher is such a line.
@@ -82,7 +82,7 @@ fn headers(parts: &Parts) -> HeaderMap {
 
 async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) {
     let (mut sink, source) = socket.split();
-    let (tx, rx) = mpsc::channel(WAITING_MAX);
+    let (tx, rx) = mpsc::channel(BUFFERED_MESSAGES_MAX);
     let pieces = ReceiverStream::new(rx).map(Ok::<_, std::convert::Infallible>);
     let mut request = Request::new(Body::from_stream(pieces));
     (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
@@ -90,7 +90,7 @@ async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) 
     let stop = gateway.stop().clone();
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
-        let (mut lines, mut kept) = (Lines::default(), gateway.kept());
+        let (mut lines, mut kept) = (Lines::default(), gateway.stream_memory());
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
             // A line is sent as a whole, and the socket keeps a buffer for the longest.

@@ -12,18 +12,18 @@ use tonic::Status;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::response::Body;
 use crate::api::grpc::trailers::match_etcd;
-use crate::api::memory::unsent::{Claim, CountsAhead, Queued, Unsent};
+use crate::api::memory::unsent::{ReservesOwnBytes, StreamWait, UnsentBytes, UnsentClaim};
 
 /// The memory overhead of a response, in bytes, until its HTTP/2 stream is closed.
 const RESPONSE_BYTES: usize = 1024;
 
 /// Wraps a response's body, so that its bytes count as unsent until they are written to the socket.
 pub(crate) fn count(
-    unsent: &Arc<Unsent>,
+    unsent: &Arc<UnsentBytes>,
     mut response: http::Response<Body>,
 ) -> http::Response<CountedBody> {
     match_etcd(response.headers_mut());
-    let counts_ahead = response.extensions().get::<CountsAhead>().is_some();
+    let counts_ahead = response.extensions().get::<ReservesOwnBytes>().is_some();
     response.map(|body| {
         let made = match &body {
             Body::Message(message) => message.len(),
@@ -50,14 +50,14 @@ pub(crate) fn count(
 /// The body of a response whose bytes are counted until they are sent.
 pub(crate) struct CountedBody {
     body: Body,
-    unsent: Arc<Unsent>,
+    unsent: Arc<UnsentBytes>,
     /// The claim for the body's bytes that are already in memory.
-    made: Claim,
-    _response: Claim,
+    made: UnsentClaim,
+    _response: UnsentClaim,
     /// Whether the stream reserves its unsent bytes itself. It then must not wait here, where its
     /// own reservation would block it.
     counts_ahead: bool,
-    queued: Option<Queued>,
+    queued: Option<StreamWait>,
     /// Counts the messages of a gRPC call for the metrics.
     counter: Option<ByteCounter>,
 }
@@ -72,7 +72,7 @@ impl CountedBody {
 /// A chunk of a response, which counts as unsent until it is written to the socket.
 pub(crate) struct CountedBytes {
     bytes: Bytes,
-    _claim: Claim,
+    _claim: UnsentClaim,
 }
 
 impl HttpBody for CountedBody {
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_response_counts_until_its_bytes_are_dropped() {
-        let unsent = Unsent::new(Arc::default());
+        let unsent = UnsentBytes::new(Arc::default());
         let bytes = || unsent.bytes();
         let mut body = count(&unsent, message(5000)).into_body();
         assert_eq!(bytes(), RESPONSE_BYTES + 5000);
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_page_counts_before_it_is_sent() {
-        let unsent = Unsent::new(Arc::default());
+        let unsent = UnsentBytes::new(Arc::default());
         let page = axum::body::Body::from(vec![7; 150_000]);
         let page = http::Response::new(Body::Other(tonic::body::Body::new(page)));
         let body = count(&unsent, page);

@@ -9,17 +9,17 @@ use tonic::Status;
 
 use crate::api::client::Credentials;
 use crate::api::grpc::dispatch::GrpcResponse;
-use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
 use crate::api::grpc::services::Services;
-use crate::api::load::tally::{Account, Tally};
-use crate::api::memory::budget::{Budget, Encoding, Share};
-use crate::api::memory::unsent::{self, Unsent};
-use crate::api::methods::Direct;
-use crate::api::services::kv_call::{KvCall, Reserved};
-use crate::api::services::listing::Listing;
+use crate::api::load::tally::{CallTally, ConnectionAccount};
+use crate::api::memory::budget::{BudgetShare, Encoding, ResponseBudget};
+use crate::api::memory::unsent::{self, UnsentBytes};
+use crate::api::methods::DirectMethod;
+use crate::api::services::kv_call::{KvCall, ResponseMemory};
+use crate::api::services::listing::RowStream;
 use crate::api::services::txn_size;
 use kat_core::store::RangeRows;
 use kat_core::tasks::boxed;
@@ -30,16 +30,16 @@ struct DirectCall<'a> {
     services: &'a Services,
     caller: &'a Credentials,
     /// The budget for large responses; none for calls of the agent without a memory limit.
-    budget: Option<&'a Budget>,
+    budget: Option<&'a ResponseBudget>,
     /// The connection's counter of unsent bytes, and its load account.
-    unsent: &'a Arc<Unsent>,
-    account: &'a Arc<Account>,
+    unsent: &'a Arc<UnsentBytes>,
+    account: &'a Arc<ConnectionAccount>,
     start: CallStart,
     message: Bytes,
-    tally: Tally<&'a Account>,
+    tally: CallTally<&'a ConnectionAccount>,
     /// The memory reserved for the response.
-    share: Option<Share>,
-    held: Option<Reserved>,
+    share: Option<BudgetShare>,
+    held: Option<ResponseMemory>,
 }
 
 /// Decodes the request of a call, and passes it to the function of its method.
@@ -61,11 +61,11 @@ impl Services {
     /// the response budget.
     pub(crate) async fn call_directly(
         &self,
-        method: Direct,
-        request: Box<http::Request<Inbound>>,
+        method: DirectMethod,
+        request: Box<http::Request<InboundBody>>,
         start: CallStart,
         has_budget: bool,
-        (unsent, account): (&Arc<Unsent>, &Arc<Account>),
+        (unsent, account): (&Arc<UnsentBytes>, &Arc<ConnectionAccount>),
     ) -> GrpcResponse {
         // Read the credentials even while authentication is off: this member may lag, and learn
         // before its read that authentication is on.
@@ -81,22 +81,23 @@ impl Services {
             held: None,
             start,
             message: Bytes::new(),
-            tally: Tally::new(account, caller.user().cloned(), "invalid", start.began),
+            tally: CallTally::new(account, caller.user().cloned(), "invalid", start.began),
         };
         let outcome = async {
             let (body, bytes_max) = (request.into_body(), member.message_bytes_max());
             // The gateway has reserved the memory of its request.
-            let intake = unsent.intake.as_ref().filter(|_| !matches!(body, Inbound::Gateway(_)));
+            let intake =
+                unsent.intake.as_ref().filter(|_| !matches!(body, InboundBody::Gateway(_)));
             let (message, _held) = request::receive(body, bytes_max, intake).await?;
             member.metrics.received_bytes.inc_by(message.len() as u64);
             (call.tally.bytes_in, call.message) = (message.len(), message);
             match method {
-                Direct::Put => call.put().await,
-                Direct::Range => call.range().await,
+                DirectMethod::Put => call.put().await,
+                DirectMethod::Range => call.range().await,
                 // Boxed, because these two futures are larger, and would enlarge every call's
                 // future.
-                Direct::Txn => boxed(call.txn()).await,
-                Direct::DeleteRange => boxed(call.delete_range()).await,
+                DirectMethod::Txn => boxed(call.txn()).await,
+                DirectMethod::DeleteRange => boxed(call.delete_range()).await,
             }
         }
         .await;
@@ -122,13 +123,13 @@ impl DirectCall<'_> {
         let Some(rows) = rows else {
             self.finish(response.encoded_len()).range(&response);
             let (kind, share) = (Reply::ResponseRange, self.share.take());
-            return Ok(response::respond_in_pieces(response, kind, self.budget, share).await);
+            return Ok(response::respond_chunked(response, kind, self.budget, share).await);
         };
         let (bytes, longest) = (rows.bytes(), rows.longest());
         self.finish(response.encoded_len() + bytes).rows(&response, &rows);
         let (member, unsent) = (Arc::clone(&self.services.member), Some(Arc::clone(self.unsent)));
         let listing =
-            Listing { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
+            RowStream { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
         let (tally, held) = (self.tally.continued(Arc::clone(self.account)), self.held.take());
         Ok(response::respond_rows(&response, listing, move || {
             // Hold the memory of the response's chunks until the last chunk is sent.
@@ -138,7 +139,8 @@ impl DirectCall<'_> {
     }
 
     async fn txn(&mut self) -> Result<GrpcResponse, Status> {
-        let decoded = txn_size::txn(&self.message, self.services.member.options.txn_ops_max)?;
+        let decoded =
+            txn_size::check_encoded_txn(&self.message, self.services.member.options.txn_ops_max)?;
         let intake = self.unsent.intake.as_ref().filter(|_| decoded > 4 << 10);
         let _held = intake.map(|intake| intake.hold(decoded)).transpose()?;
         let response = serve!(self, txn, Pieces);
@@ -167,6 +169,6 @@ impl DirectCall<'_> {
         kind: fn(M) -> Reply,
     ) -> GrpcResponse {
         unsent::wait_unless_reserved(Some(self.unsent), &self.share).await;
-        response::respond_in_pieces(response, kind, self.budget, self.share.take()).await
+        response::respond_chunked(response, kind, self.budget, self.share.take()).await
     }
 }

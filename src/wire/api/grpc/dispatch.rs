@@ -13,29 +13,31 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::api::blocking::run_blocking;
-use crate::api::client::{ClientInfo, ConnectionNumber, Plaintext, Source, VerifiedUser};
+use crate::api::client::{
+    ClientInfo, ClientKind, ConnectionNumber, PlaintextCallMarker, VerifiedUser,
+};
 use crate::api::grpc::byte_counter::ByteCounter;
-use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
 use crate::api::grpc::services::Services;
 use crate::api::grpc::stream::{OpenCall, STREAM_BYTES, StreamBody, end_of_stream};
-use crate::api::load::tally::{Account, SharedTally, Tally};
+use crate::api::load::tally::{CallTally, ConnectionAccount, SharedTally};
 use crate::api::memory::budget;
 use crate::api::memory::chunks::PREFIX_BYTES;
-use crate::api::memory::intake::Kept;
-use crate::api::memory::unsent::Unsent;
-use crate::api::methods::{Direct, Kind, Method};
-use crate::api::metrics::calls::Found;
+use crate::api::memory::intake::StreamMemory;
+use crate::api::memory::unsent::UnsentBytes;
+use crate::api::methods::{DirectMethod, Kind, Method};
+use crate::api::metrics::calls::MethodLookup;
 use crate::api::status::{self, Refusal};
 use kat_core::tasks::boxed;
 
 const GRPC_STATUS: &str = "grpc-status";
 
 /// The calls that a learner serves; of the ranges only those that are serializable.
-const FOR_LEARNERS: [&str; 4] = [
+const LEARNER_METHODS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -50,8 +52,8 @@ pub(crate) struct Dispatcher {
     number: ConnectionNumber,
     /// Counters for the version of the client library, once the client has sent it.
     version: OnceLock<VersionCounters>,
-    unsent: Arc<Unsent>,
-    pub(crate) account: Arc<Account>,
+    unsent: Arc<UnsentBytes>,
+    pub(crate) account: Arc<ConnectionAccount>,
 }
 
 /// The cached request counters for one client library version. Most connections use only one.
@@ -69,16 +71,19 @@ impl Dispatcher {
     pub(crate) fn new(
         services: Arc<Services>,
         client: ClientInfo,
-        unsent: Arc<Unsent>,
+        unsent: Arc<UnsentBytes>,
         stop: CancellationToken,
     ) -> Dispatcher {
         let number = ConnectionNumber::next();
-        let account = Arc::new(Account::new(Arc::clone(&services.load), &client));
+        let account = Arc::new(ConnectionAccount::new(Arc::clone(&services.load), &client));
         Dispatcher { services, stop, client, number, version: OnceLock::new(), unsent, account }
     }
 
     /// Serves a call.
-    pub(crate) async fn respond(&self, mut request: Box<http::Request<Inbound>>) -> GrpcResponse {
+    pub(crate) async fn respond(
+        &self,
+        mut request: Box<http::Request<InboundBody>>,
+    ) -> GrpcResponse {
         self.client.add_to(request.extensions_mut());
         let headers = Metadata::read(request.headers());
         if let Some(refused) = headers.refuse(&self.services.member.options.web.access) {
@@ -86,9 +91,9 @@ impl Dispatcher {
         }
         let path = request.uri().path();
         let call = match self.services.member.metrics.calls.find(path) {
-            Found::Call(call) => Arc::clone(call),
-            Found::Service => return status::unknown(path, true).into_http(),
-            Found::Nothing => return status::unknown(path, false).into_http(),
+            MethodLookup::Call(call) => Arc::clone(call),
+            MethodLookup::Service => return status::unknown_method(path, true).into_http(),
+            MethodLookup::Nothing => return status::unknown_method(path, false).into_http(),
         };
         call.started.inc();
         let method = call.method;
@@ -133,14 +138,14 @@ impl Dispatcher {
     async fn tonic_unary(
         &self,
         open: OpenCall,
-        mut request: http::Request<Inbound>,
+        mut request: http::Request<InboundBody>,
         start: CallStart,
         call_options: CallOptions,
     ) -> GrpcResponse {
         let (member, method) = (&self.services.member, open.call.method);
         let tally = self.add_tally(&mut request, method, start.began);
         let request = self.tonic_request(request, Kind::Unary).map(|body| {
-            let is_txn = method.direct == Some(Direct::Txn);
+            let is_txn = method.direct == Some(DirectMethod::Txn);
             if is_txn { body.of_txn(member.options.txn_ops_max) } else { body }
         });
         let _held = Arc::clone(&request.body().held);
@@ -160,12 +165,12 @@ impl Dispatcher {
     /// extensions.
     fn add_tally(
         &self,
-        request: &mut http::Request<Inbound>,
+        request: &mut http::Request<InboundBody>,
         method: &'static Method,
         began: Instant,
     ) -> SharedTally {
         let (account, user) = (Arc::clone(&self.account), VerifiedUser::add_to(request));
-        let tally = SharedTally::new(Tally::new(account, user, method.names().1, began));
+        let tally = SharedTally::new(CallTally::new(account, user, method.names().1, began));
         request.extensions_mut().insert(tally.clone());
         tally
     }
@@ -173,12 +178,12 @@ impl Dispatcher {
     /// Prepares a request for a tonic service.
     fn tonic_request(
         &self,
-        mut request: http::Request<Inbound>,
+        mut request: http::Request<InboundBody>,
         kind: Kind,
     ) -> http::Request<RequestBody> {
         request.extensions_mut().insert(self.number);
-        if !self.client.is_secured && self.client.source != Source::Agent {
-            request.extensions_mut().insert(Plaintext);
+        if !self.client.is_secured && self.client.source != ClientKind::Agent {
+            request.extensions_mut().insert(PlaintextCallMarker);
         }
         request.extensions_mut().insert(Arc::clone(&self.unsent));
         let bytes_max = self.services.member.message_bytes_max();
@@ -191,12 +196,12 @@ impl Dispatcher {
     /// Whether large responses must reserve memory. The in-process agent or embedding program is
     /// exempt unless there is a memory limit.
     fn has_budget(&self) -> bool {
-        self.client.source != Source::Agent || self.unsent.intake.is_some()
+        self.client.source != ClientKind::Agent || self.unsent.intake.is_some()
     }
 
     /// Refuses calls that a learner does not serve. Ranges are checked once they are decoded.
     fn check_learner(&self, path: &str) -> Result<(), Refusal> {
-        let is_served = FOR_LEARNERS.contains(&path) || self.client.source == Source::Agent;
+        let is_served = LEARNER_METHODS.contains(&path) || self.client.source == ClientKind::Agent;
         if !is_served && self.services.member.is_learner() {
             return Err(status::NOT_FOR_LEARNER);
         }
@@ -234,9 +239,9 @@ impl Dispatcher {
                 Err(_elapsed) => return open.refuse(status::DEADLINE_EXCEEDED),
             },
         };
-        let (response, code) = self.read(response, Kind::Unary);
+        let (response, code) = self.normalize_status(response, Kind::Unary);
         if open.call.is_timed() {
-            open.call.took(start.began.elapsed(), code);
+            open.call.observe_latency(start.began.elapsed(), code);
         }
         open.end(code);
         response
@@ -253,7 +258,7 @@ impl Dispatcher {
             open.call.received.inc();
         }
         let (mut kept, held) =
-            (Kept::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
+            (StreamMemory::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
         if let Err(refusal) = kept.grow_to(STREAM_BYTES) {
             // On `Unavailable`, clients retry and keep their watchers and leases.
             open.end(Code::Unavailable);
@@ -270,7 +275,7 @@ impl Dispatcher {
             },
         };
         if response.headers().contains_key(GRPC_STATUS) {
-            let (response, code) = self.read(response, open.call.method.kind);
+            let (response, code) = self.normalize_status(response, open.call.method.kind);
             open.end(code);
             return response;
         }
@@ -286,7 +291,7 @@ impl Dispatcher {
 
     /// Returns a non-streaming response with its gRPC status code. Errors of tonic's decoder get
     /// the code and text that etcd sends, which clients compare.
-    fn read(&self, response: GrpcResponse, kind: Kind) -> (GrpcResponse, Code) {
+    fn normalize_status(&self, response: GrpcResponse, kind: Kind) -> (GrpcResponse, Code) {
         let Some(status) = response
             .headers()
             .contains_key(GRPC_STATUS)
@@ -313,7 +318,7 @@ impl Services {
     /// Calls a tonic service.
     async fn call(&self, method: &Method, request: http::Request<RequestBody>) -> GrpcResponse {
         let Some(handler) = self.handlers.get(method) else {
-            return status::unknown(method.path.path(), false).into_http();
+            return status::unknown_method(method.path.path(), false).into_http();
         };
         response::of_tonic(handler.call(request, self.member.message_bytes_max()).await)
     }
@@ -323,7 +328,7 @@ impl Services {
     async fn collect_message(
         &self,
         mut response: GrpcResponse,
-        unsent: &Unsent,
+        unsent: &UnsentBytes,
         tally: &SharedTally,
     ) -> GrpcResponse {
         let share = budget::take_share(response.extensions_mut());
@@ -335,7 +340,7 @@ impl Services {
         // thread.
         let collected = match share {
             None => {
-                unsent.has_room().await;
+                unsent.await_room().await;
                 response::collect(body).await.map(|message| (message, None))
             }
             Some(share) => {

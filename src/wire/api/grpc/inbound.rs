@@ -1,12 +1,12 @@
-//! [`Inbound`]: the body of a request, whose unread bytes count under a memory limit.
+//! [`InboundBody`]: the body of a request, whose unread bytes count under a memory limit.
 //!
 //! h2 buffers up to a flow-control window for each stream, and does not report how much. A service
 //! reads no request while its client reads no response. So, for calls that may stop reading for
 //! long, a task reads ahead and counts its backlog. If the backlog is full, the task pauses and
 //! counts the window too. An idle stream counts nothing here.
 //!
-//! If the connection's memory limiter (`Intake`) refuses the backlog, the task drops the backlog
-//! and the body, and h2 discards further bytes. The call's next read returns the refusal.
+//! If the connection's memory limiter (`RequestLimiter`) refuses the backlog, the task drops the
+//! backlog and the body, and h2 discards further bytes. The call's next read returns the refusal.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -21,8 +21,8 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::api::grpc::lingering::Lingering;
-use crate::api::memory::intake::{Intake, stream_window_bytes};
+use crate::api::grpc::lingering::LingeringBody;
+use crate::api::memory::intake::{RequestLimiter, stream_window_bytes};
 use kat_core::replica::Meter;
 
 /// The backlog, in bytes, at which the read-ahead task pauses, so that the client has to wait.
@@ -32,9 +32,9 @@ const BACKLOG_BYTES_MAX: usize = 16 << 10;
 const CHUNK_BYTES: usize = 2 << 10;
 
 /// The body of a request.
-pub(crate) enum Inbound {
+pub(crate) enum InboundBody {
     /// A body that the call reads directly from the connection.
-    Direct(Lingering),
+    Direct(LingeringBody),
     /// A body that the JSON gateway produces from JSON.
     Gateway(axum::body::Body),
     /// A body that a task reads ahead, to count its unread bytes.
@@ -45,10 +45,10 @@ pub(crate) enum Inbound {
     },
 }
 
-impl Inbound {
+impl InboundBody {
     /// Starts a read-ahead task that counts the body's unread bytes against `intake`.
-    pub(crate) fn counted(self, intake: &Arc<Intake>) -> Inbound {
-        let Inbound::Direct(body) = self else { return self };
+    pub(crate) fn counted(self, intake: &Arc<RequestLimiter>) -> InboundBody {
+        let InboundBody::Direct(body) = self else { return self };
         let (tx, chunks) = mpsc::channel(0);
         let mut reading = Box::pin(read_ahead(body, tx, Arc::clone(intake)));
         // Poll once, so that the call immediately gets a request that has already arrived.
@@ -61,15 +61,15 @@ impl Inbound {
                 None => reading.await,
             }
         }));
-        Inbound::Ahead { chunks, task: Some(AbortOnDropHandle::new(task)) }
+        InboundBody::Ahead { chunks, task: Some(AbortOnDropHandle::new(task)) }
     }
 }
 
 /// Forwards a body to `tx` in chunks, until the body or the call ends.
 async fn read_ahead(
-    mut body: Lingering,
+    mut body: LingeringBody,
     mut tx: mpsc::Sender<Bytes>,
-    intake: Arc<Intake>,
+    intake: Arc<RequestLimiter>,
 ) -> Result<(), BoxError> {
     let (mut backlog, mut is_open) = (Vec::new(), true);
     let (mut held, mut held_bytes) = (None, CHUNK_BYTES);
@@ -112,7 +112,7 @@ pub(crate) fn refusal(error: BoxError) -> Result<Status, BoxError> {
     error.downcast().map(|status| *status)
 }
 
-impl Body for Inbound {
+impl Body for InboundBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -121,9 +121,9 @@ impl Body for Inbound {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let (chunks, task) = match self.get_mut() {
-            Inbound::Direct(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Inbound::Gateway(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Inbound::Ahead { chunks, task } => (chunks, task),
+            InboundBody::Direct(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            InboundBody::Gateway(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            InboundBody::Ahead { chunks, task } => (chunks, task),
         };
         if let Some(chunk) = ready!(chunks.poll_next_unpin(cx)) {
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
@@ -136,16 +136,16 @@ impl Body for Inbound {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Inbound::Direct(body) => body.is_end_stream(),
-            Inbound::Gateway(body) => body.is_end_stream(),
-            Inbound::Ahead { task, .. } => task.is_none(),
+            InboundBody::Direct(body) => body.is_end_stream(),
+            InboundBody::Gateway(body) => body.is_end_stream(),
+            InboundBody::Ahead { task, .. } => task.is_none(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Inbound::Direct(body) => body.size_hint(),
-            Inbound::Gateway(_) | Inbound::Ahead { .. } => SizeHint::default(),
+            InboundBody::Direct(body) => body.size_hint(),
+            InboundBody::Gateway(_) | InboundBody::Ahead { .. } => SizeHint::default(),
         }
     }
 }

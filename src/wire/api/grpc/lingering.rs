@@ -1,4 +1,5 @@
-//! [`Lingering`]: the body of an HTTP/2 request, which is read a little longer than its call lasts.
+//! [`LingeringBody`]: the body of an HTTP/2 request, which is read a little longer than its call
+//! lasts.
 //!
 //! A response may end before its request: the call is refused, or the client sends the end of the
 //! request in a frame of its own. If the body is dropped then, h2 resets the stream, remembers it
@@ -21,35 +22,36 @@ use kat_core::budget;
 
 /// How long the rest of a request is read and discarded before h2 resets the stream. A server
 /// shutdown waits for this time.
-const LINGER: Duration = Duration::from_millis(250);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Limits the unfinished bodies that this process drains, at about 1 KiB each. Further ones are
 /// dropped.
-static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(budget::scaled(1 << 16)));
+static LINGER_PERMITS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(budget::scaled(1 << 16)));
 
 /// The body of a request. If it is dropped unfinished, a task discards its rest.
-pub(crate) struct Lingering {
+pub(crate) struct LingeringBody {
     /// `None` only during the drop.
     body: Option<Incoming>,
     is_http2: bool,
 }
 
-impl Lingering {
+impl LingeringBody {
     /// Wraps the body of a request.
-    pub(crate) fn wrap(request: http::Request<Incoming>) -> http::Request<Lingering> {
+    pub(crate) fn wrap(request: http::Request<Incoming>) -> http::Request<LingeringBody> {
         let is_http2 = request.version() == http::Version::HTTP_2;
-        request.map(|body| Lingering { body: Some(body), is_http2 })
+        request.map(|body| LingeringBody { body: Some(body), is_http2 })
     }
 }
 
-impl Drop for Lingering {
+impl Drop for LingeringBody {
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|_| self.is_http2) else { return };
         if poll_end(&mut body, &mut Context::from_waker(Waker::noop())).is_pending()
-            && let (Ok(place), Ok(runtime)) = (PLACES.try_acquire(), Handle::try_current())
+            && let (Ok(place), Ok(runtime)) = (LINGER_PERMITS.try_acquire(), Handle::try_current())
         {
             runtime.spawn(async move {
-                timeout(LINGER, poll_fn(|cx| poll_end(&mut body, cx))).await.ok();
+                timeout(LINGER_TIMEOUT, poll_fn(|cx| poll_end(&mut body, cx))).await.ok();
                 drop(place);
             });
         }
@@ -64,7 +66,7 @@ fn poll_end(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<()> {
     Poll::Ready(())
 }
 
-impl Body for Lingering {
+impl Body for LingeringBody {
     type Data = Bytes;
     type Error = hyper::Error;
 

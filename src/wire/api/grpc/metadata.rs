@@ -6,7 +6,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response, StatusCode};
 use tonic::Status;
 
-use crate::api::access::{Access, FOREIGN};
+use crate::api::access::{BrowserAccess, FOREIGN_ORIGIN_ERROR};
 use crate::api::grpc::response::Body;
 use crate::api::status::{self, Refusal};
 
@@ -32,7 +32,7 @@ pub(crate) struct Metadata<'a> {
 }
 
 /// The names of the headers that `Metadata` or `Credentials` read.
-const READ: [&str; 9] = [
+const USED_HEADERS: [&str; 9] = [
     "content-type",
     "grpc-timeout",
     "grpc-encoding",
@@ -49,11 +49,11 @@ const HEADERS_MAX: usize = 32;
 
 /// Drops the unused headers of a call that has many. A header may cost one byte on the wire, but a
 /// hundred bytes of memory for as long as the call waits for its message.
-pub(crate) fn drop_unread(headers: &mut HeaderMap) {
+pub(crate) fn drop_unused_headers(headers: &mut HeaderMap) {
     if headers.len() <= HEADERS_MAX {
         return;
     }
-    let read = READ.iter().filter_map(|name| {
+    let read = USED_HEADERS.iter().filter_map(|name| {
         let value = headers.get(*name)?.clone();
         Some((HeaderName::from_static(name), value))
     });
@@ -101,17 +101,20 @@ impl<'a> Metadata<'a> {
 
     /// Returns the error response if a call is not gRPC, comes from a web page on another host, or
     /// has a malformed or zero timeout. Returns `None` if the call may be served.
-    pub(crate) fn refuse(&self, access: &Access) -> Option<GrpcResponse> {
+    pub(crate) fn refuse(&self, access: &BrowserAccess) -> Option<GrpcResponse> {
         if self.origin.is_some_and(|origin| !access.covers_origin(origin)) {
-            return Some(early(StatusCode::FORBIDDEN, Status::permission_denied(FOREIGN)));
+            return Some(http_error(
+                StatusCode::FORBIDDEN,
+                Status::permission_denied(FOREIGN_ORIGIN_ERROR),
+            ));
         }
         if !self.is_grpc {
             let status = Status::invalid_argument("invalid gRPC request content-type");
-            return Some(early(StatusCode::UNSUPPORTED_MEDIA_TYPE, status));
+            return Some(http_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, status));
         }
         if self.has_bad_timeout {
             let status = Status::internal("malformed grpc-timeout");
-            return Some(early(StatusCode::BAD_REQUEST, status));
+            return Some(http_error(StatusCode::BAD_REQUEST, status));
         }
         let is_late = self.timeout == Some(Duration::ZERO);
         is_late.then(|| Status::from(status::DEADLINE_EXCEEDED).into_http())
@@ -142,7 +145,7 @@ pub(crate) fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     })
 }
 
-fn early(code: StatusCode, status: Status) -> GrpcResponse {
+fn http_error(code: StatusCode, status: Status) -> GrpcResponse {
     let mut response: GrpcResponse = status.into_http();
     *response.status_mut() = code;
     response
@@ -162,7 +165,7 @@ pub(crate) fn compress_like_request<T>(mut request: Request<T>) -> Request<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::access::Names;
+    use crate::api::access::AllowList;
 
     fn headers(list: &[(&'static str, &'static [u8])]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -186,18 +189,18 @@ mod tests {
         assert!(metadata.is_grpc && metadata.wants_leader && !metadata.is_compressed);
         assert_eq!(metadata.timeout, Some(Duration::from_micros(4_999_999)));
         assert_eq!(metadata.version(), Ok("3.7.5"));
-        assert!(metadata.refuse(&Access::Local).is_none());
+        assert!(metadata.refuse(&BrowserAccess::Local).is_none());
     }
 
     #[test]
     fn only_headers_that_are_read_are_kept_of_many() {
         let few = headers(&[("token", b"a.1"), ("other", b"1")]);
         let mut kept = few.clone();
-        drop_unread(&mut kept);
+        drop_unused_headers(&mut kept);
         assert_eq!(kept, few);
         let mut many = headers(&[("a", &b"b"[..]); 1900]);
         many.extend(few);
-        drop_unread(&mut many);
+        drop_unused_headers(&mut many);
         assert_eq!(many, headers(&[("token", b"a.1")]));
     }
 
@@ -230,22 +233,26 @@ mod tests {
 
     #[test]
     fn calls_that_cannot_be_served_are_refused() {
-        let status = |list: &[(&'static str, &'static [u8])], access: &Access| {
+        let status = |list: &[(&'static str, &'static [u8])], access: &BrowserAccess| {
             let response = Metadata::read(&headers(list)).refuse(access);
             response.map(|response| response.status().as_u16())
         };
         let grpc = ("content-type", &b"application/grpc+proto"[..]);
-        assert_eq!(status(&[grpc], &Access::Local), None);
+        assert_eq!(status(&[grpc], &BrowserAccess::Local), None);
         for bad in [&b"application/json"[..], b"application/grpcx", b""] {
-            assert_eq!(status(&[("content-type", bad)], &Access::Local), Some(415));
+            assert_eq!(status(&[("content-type", bad)], &BrowserAccess::Local), Some(415));
         }
-        assert_eq!(status(&[grpc, ("grpc-timeout", b"1s")], &Access::Local), Some(400));
+        assert_eq!(status(&[grpc, ("grpc-timeout", b"1s")], &BrowserAccess::Local), Some(400));
         // The error is in the headers of gRPC.
-        assert_eq!(status(&[grpc, ("grpc-timeout", b"0S")], &Access::Local), Some(200));
-        assert_eq!(status(&[grpc, ("origin", b"http://localhost:3000")], &Access::Local), None);
+        assert_eq!(status(&[grpc, ("grpc-timeout", b"0S")], &BrowserAccess::Local), Some(200));
+        assert_eq!(
+            status(&[grpc, ("origin", b"http://localhost:3000")], &BrowserAccess::Local),
+            None
+        );
         let foreign = [grpc, ("origin", b"http://a.example:2379")];
-        assert_eq!(status(&foreign, &Access::Local), Some(403));
-        let any = Access::Listed { hosts: Names::Any, origins: Names::Only(Vec::new()) };
+        assert_eq!(status(&foreign, &BrowserAccess::Local), Some(403));
+        let any =
+            BrowserAccess::Listed { hosts: AllowList::Any, origins: AllowList::Only(Vec::new()) };
         assert_eq!(status(&foreign, &any), None, "as etcd does");
     }
 }

@@ -19,9 +19,11 @@ use prost::Message;
 use tonic::Status;
 
 use crate::api::grpc::byte_counter::ByteCounter;
-use crate::api::grpc::inbound::{self, Inbound};
+use crate::api::grpc::inbound::{self, InboundBody};
 use crate::api::memory::chunks::PREFIX_BYTES;
-use crate::api::memory::intake::{Held, Intake, Kept, stream_window_bytes};
+use crate::api::memory::intake::{
+    RequestLimiter, RequestMemory, StreamMemory, stream_window_bytes,
+};
 use crate::api::methods::Kind;
 use crate::api::services::txn_size;
 use crate::api::status;
@@ -42,10 +44,10 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 /// Reads the first message of a body, and returns it with its memory reservation if there is an
 /// `intake`. A compressed message is refused: such calls are served by tonic.
 pub(crate) async fn receive(
-    mut body: Inbound,
+    mut body: InboundBody,
     bytes_max: usize,
-    intake: Option<&Arc<Intake>>,
-) -> Result<(Bytes, Option<Held>), Status> {
+    intake: Option<&Arc<RequestLimiter>>,
+) -> Result<(Bytes, Option<RequestMemory>), Status> {
     let mut reader = MessageReader::new(bytes_max);
     let until = if intake.is_some() { MessageReader::has_length } else { MessageReader::is_done };
     reader.read(&mut body, until).await?;
@@ -66,8 +68,8 @@ pub(crate) struct MessageReader {
     prefix_len: usize,
     message: BytesMut,
     /// The limiter that counts the message while it arrives, for a call that cannot pause.
-    intake: Option<Arc<Intake>>,
-    held: Option<Held>,
+    intake: Option<Arc<RequestLimiter>>,
+    held: Option<RequestMemory>,
     stalled: Option<BoxFuture<'static, Status>>,
 }
 
@@ -80,7 +82,11 @@ impl MessageReader {
     }
 
     /// Reads until a condition holds, or the body ends.
-    async fn read(&mut self, body: &mut Inbound, until: fn(&Self) -> bool) -> Result<(), Status> {
+    async fn read(
+        &mut self,
+        body: &mut InboundBody,
+        until: fn(&Self) -> bool,
+    ) -> Result<(), Status> {
         while !until(self)
             && let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
         {
@@ -96,9 +102,9 @@ impl MessageReader {
 
     async fn read_admitted(
         &mut self,
-        body: &mut Inbound,
-        intake: &Arc<Intake>,
-    ) -> Result<Held, Status> {
+        body: &mut InboundBody,
+        intake: &Arc<RequestLimiter>,
+    ) -> Result<RequestMemory, Status> {
         let held = intake.admit(self.length()).await?;
         intake.unless_stalled(self.read(body, MessageReader::is_done)).await?;
         Ok(held)
@@ -151,7 +157,7 @@ impl MessageReader {
     pub(crate) fn finish(self) -> Result<Bytes, Status> {
         self.check()?;
         if self.prefix[0] == 1 {
-            return Err(Status::internal(status::NO_ENCODING));
+            return Err(Status::internal(status::MISSING_ENCODING_ERROR));
         }
         Ok(self.message.freeze())
     }
@@ -163,7 +169,7 @@ impl MessageReader {
         if self.message.len() < self.length() {
             return Err(Status::unknown("unexpected EOF"));
         }
-        status::payload_format(self.prefix[0])
+        status::check_payload_format(self.prefix[0])
     }
 
     fn length(&self) -> usize {
@@ -174,16 +180,16 @@ impl MessageReader {
 
 /// The body of a request as a tonic service reads it.
 pub(crate) struct RequestBody {
-    body: Inbound,
-    form: Form,
+    body: InboundBody,
+    form: BodyKind,
     counter: ByteCounter,
     /// The memory reservation of the call's single message. The dispatcher keeps it until the call
     /// ends.
-    pub(crate) held: Arc<OnceLock<Held>>,
+    pub(crate) held: Arc<OnceLock<RequestMemory>>,
 }
 
 /// The kind of messages that a request body carries, with the state for reading them.
-enum Form {
+enum BodyKind {
     /// One message; `None` once tonic has read it.
     One(Option<MessageReader>),
     /// A txn, and the maximum number of operations in each of its lists. The operations are counted
@@ -191,36 +197,36 @@ enum Form {
     Txn(Option<MessageReader>, usize),
     /// A stream of messages, with its memory reservation and the maximum message size in bytes.
     /// tonic keeps a buffer as large as the longest message.
-    Stream(Kept, usize),
+    Stream(StreamMemory, usize),
 }
 
 impl RequestBody {
     /// Wraps the body of a call whose messages may have up to `bytes_max` bytes.
     pub(crate) fn new(
-        body: Inbound,
+        body: InboundBody,
         kind: Kind,
         bytes_max: usize,
         counter: ByteCounter,
     ) -> RequestBody {
         let form = match kind {
-            Kind::Unary | Kind::ServerStream => Form::One(Some(MessageReader::new(bytes_max))),
-            Kind::BidiStream => Form::Stream(Kept::default(), bytes_max),
+            Kind::Unary | Kind::ServerStream => BodyKind::One(Some(MessageReader::new(bytes_max))),
+            Kind::BidiStream => BodyKind::Stream(StreamMemory::default(), bytes_max),
         };
         RequestBody { body, form, counter, held: Arc::default() }
     }
 
     /// Makes the body count its messages' memory against `intake`, which exists under a memory
     /// limit.
-    pub(crate) fn counted(mut self, intake: Option<Arc<Intake>>) -> RequestBody {
+    pub(crate) fn counted(mut self, intake: Option<Arc<RequestLimiter>>) -> RequestBody {
         match &mut self.form {
-            Form::One(Some(reader)) => reader.intake = intake,
-            Form::Stream(kept, _) => {
-                *kept = Kept::new(intake.as_ref());
+            BodyKind::One(Some(reader)) => reader.intake = intake,
+            BodyKind::Stream(kept, _) => {
+                *kept = StreamMemory::new(intake.as_ref());
                 if let Some(intake) = &intake {
                     self.body = self.body.counted(intake);
                 }
             }
-            Form::One(None) | Form::Txn(..) => {}
+            BodyKind::One(None) | BodyKind::Txn(..) => {}
         }
         self
     }
@@ -228,7 +234,7 @@ impl RequestBody {
     /// Marks a unary body as a txn, whose lists are checked against `ops_max` before decoding.
     pub(crate) fn of_txn(self, ops_max: usize) -> RequestBody {
         let form = match self.form {
-            Form::One(reader) => Form::Txn(reader, ops_max),
+            BodyKind::One(reader) => BodyKind::Txn(reader, ops_max),
             other => other,
         };
         RequestBody { form, ..self }
@@ -236,7 +242,7 @@ impl RequestBody {
 }
 
 /// Polls the next data chunk of a body, and skips trailers.
-fn poll_data(body: &mut Inbound, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+fn poll_data(body: &mut InboundBody, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
     loop {
         let frame = match std::task::ready!(Pin::new(&mut *body).poll_frame(cx)) {
             None => return Poll::Ready(None),
@@ -252,10 +258,10 @@ fn poll_data(body: &mut Inbound, cx: &mut Context<'_>) -> Poll<Option<Result<Byt
 
 /// Reads the message of a call, and returns it with its prefix.
 fn poll_message(
-    body: &mut Inbound,
+    body: &mut InboundBody,
     reader: &mut Option<MessageReader>,
     ops_max: Option<usize>,
-    held: &OnceLock<Held>,
+    held: &OnceLock<RequestMemory>,
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, Status>>> {
     let Some(reading) = reader else { return Poll::Ready(None) };
@@ -279,7 +285,8 @@ fn poll_message(
             GzDecoder::new(&message[..]).take(bytes_max as u64).read_to_end(&mut unpacked).ok();
         }
         let plain = if prefix[0] == 1 { &unpacked[..] } else { &message[..] };
-        let decoded = ops_max.map_or(Ok(0), |ops_max| txn_size::txn(plain, ops_max))?;
+        let decoded =
+            ops_max.map_or(Ok(0), |ops_max| txn_size::check_encoded_txn(plain, ops_max))?;
         if let Some(intake) = intake {
             drop(arriving);
             held.set(intake.hold(TONIC_CALL_BYTES + plain.len() + decoded)?).ok();
@@ -290,7 +297,7 @@ fn poll_message(
 }
 
 /// Changes a refusal for lack of memory to `Unavailable`, on which clients reopen their stream.
-fn retried(status: Status) -> Status {
+fn into_retryable(status: Status) -> Status {
     let is_refusal = status.message() == status::TOO_MANY_REQUESTS.text();
     if is_refusal { Status::unavailable(status.message()) } else { status }
 }
@@ -312,14 +319,14 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let RequestBody { body, form, counter, held } = self.get_mut();
         let polled = match form {
-            Form::One(reader) => poll_message(body, reader, None, held, cx),
-            Form::Txn(reader, max) => poll_message(body, reader, Some(*max), held, cx),
-            Form::Stream(..) => poll_data(body, cx).map_err(retried),
+            BodyKind::One(reader) => poll_message(body, reader, None, held, cx),
+            BodyKind::Txn(reader, max) => poll_message(body, reader, Some(*max), held, cx),
+            BodyKind::Stream(..) => poll_data(body, cx).map_err(into_retryable),
         };
         if let Poll::Ready(Some(Ok(chunk))) = &polled {
             counter.count(chunk);
             // tonic refuses a message that is too long.
-            if let Form::Stream(kept, max) = form
+            if let BodyKind::Stream(kept, max) = form
                 && counter.longest as usize <= *max
             {
                 let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 0 };

@@ -13,9 +13,9 @@ use jiff::Timestamp;
 use prost::Message as _;
 use tracing::Level;
 
-use crate::api::load::tally::{Account, Names, Tally};
+use crate::api::load::tally::{CallTally, ConnectionAccount, SlowCallLabels};
 use crate::api::member::Member;
-use crate::api::methods::Direct;
+use crate::api::methods::DirectMethod;
 use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -57,7 +57,7 @@ impl CallStart {
         member: &Member,
         method: &str,
         took: Duration,
-        names: impl FnOnce() -> Names,
+        names: impl FnOnce() -> SlowCallLabels,
     ) {
         if is_logged(member, took) {
             self.write(member, method, took, (UNKNOWN_SIZES, ""), names);
@@ -70,7 +70,7 @@ impl CallStart {
         method: &str,
         took: Duration,
         (sizes, content): (Sizes, &str),
-        names: impl FnOnce() -> Names,
+        names: impl FnOnce() -> SlowCallLabels,
     ) {
         let start = Timestamp::now() - took;
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
@@ -97,7 +97,7 @@ impl CallStart {
         if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
             line!(debug,);
         } else if let Some(unlogged) = member.slow_lines.admit(Instant::now()) {
-            let Names { prefix, client, busiest } = names();
+            let SlowCallLabels { prefix, client, busiest } = names();
             line!(
                 warn,
                 "key-prefix" = prefix,
@@ -121,13 +121,13 @@ pub(crate) struct RequestLog<'a> {
     pub(crate) took: Duration,
     /// The encoded request.
     pub(crate) message: &'a Bytes,
-    pub(crate) tally: &'a Tally<&'a Account>,
+    pub(crate) tally: &'a CallTally<&'a ConnectionAccount>,
 }
 
 impl RequestLog<'_> {
     /// Logs a put.
     pub(crate) fn put(&self, response: &pb::PutResponse) {
-        self.log(Direct::Put, || {
+        self.log(DirectMethod::Put, || {
             let request = pb::PutRequest::decode(self.message.clone()).unwrap_or_default();
             (self.sizes(1, 0, response.encoded_len()), loggable_put(&request))
         });
@@ -135,7 +135,7 @@ impl RequestLog<'_> {
 
     /// Logs a deletion.
     pub(crate) fn delete_range(&self, response: &pb::DeleteRangeResponse) {
-        self.log(Direct::DeleteRange, || {
+        self.log(DirectMethod::DeleteRange, || {
             let request = pb::DeleteRangeRequest::decode(self.message.clone()).unwrap_or_default();
             let sizes = self.sizes(0, response.deleted, response.encoded_len());
             (sizes, loggable_span(&request.key, &request.range_end))
@@ -163,7 +163,7 @@ impl RequestLog<'_> {
             let (found, bytes) = size();
             format!("range_response_count:{found} size:{bytes}")
         });
-        self.log(Direct::Range, || (self.sizes(0, count, size().1), content()));
+        self.log(DirectMethod::Range, || (self.sizes(0, count, size().1), content()));
     }
 
     /// Logs a txn.
@@ -185,7 +185,7 @@ impl RequestLog<'_> {
                 || format!("responses:{count} size:{}", response.encoded_len()),
             );
         }
-        self.log(Direct::Txn, || {
+        self.log(DirectMethod::Txn, || {
             let request = request();
             let ops = if response.succeeded { &request.success } else { &request.failure };
             let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
@@ -206,7 +206,7 @@ impl RequestLog<'_> {
         }
     }
 
-    fn log(&self, call: Direct, sizes_and_content: impl FnOnce() -> (Sizes, String)) {
+    fn log(&self, call: DirectMethod, sizes_and_content: impl FnOnce() -> (Sizes, String)) {
         let took = self.took;
         if is_logged(self.member, took) {
             let (sizes, content) = sizes_and_content();
@@ -223,7 +223,7 @@ impl RequestLog<'_> {
         }
         self.member.replica.counters().slow_applies.inc();
         let Some(unlogged) = self.member.slow_lines.admit(Instant::now()) else { return };
-        let Names { prefix: key_prefix, client, busiest } = self.tally.names();
+        let SlowCallLabels { prefix: key_prefix, client, busiest } = self.tally.names();
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{expected:?}"),

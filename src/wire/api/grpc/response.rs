@@ -14,10 +14,10 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::api::memory::budget::{Budget, Share};
-use crate::api::memory::chunks::{PIECE_BYTES, Pieces, begin, encode};
+use crate::api::memory::budget::{BudgetShare, ResponseBudget};
+use crate::api::memory::chunks::{ChunkedEncoder, ENCODE_BATCH_BYTES, begin_grpc_message, encode};
 use crate::api::services::encoded::{self, Chunks};
-use crate::api::services::listing::Listing;
+use crate::api::services::listing::RowStream;
 use crate::api::status;
 use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
@@ -112,8 +112,8 @@ pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
 /// memory from it.
 async fn respond_counted(
     message: &impl Message,
-    budget: Option<&Budget>,
-    share: Option<Share>,
+    budget: Option<&ResponseBudget>,
+    share: Option<BudgetShare>,
 ) -> http::Response<Body> {
     let Some(budget) = budget else { return respond(message) };
     let share = budget.reserve_unless_held(share, message.encoded_len()).await;
@@ -122,17 +122,17 @@ async fn respond_counted(
 
 /// Builds a response with lists of keys. A large response is encoded chunk by chunk, so that its
 /// values are not in memory twice, and its encoding does not delay other requests.
-pub(crate) async fn respond_in_pieces<M: Message>(
+pub(crate) async fn respond_chunked<M: Message>(
     message: M,
     kind: fn(M) -> Reply,
-    budget: Option<&Budget>,
-    share: Option<Share>,
+    budget: Option<&ResponseBudget>,
+    share: Option<BudgetShare>,
 ) -> http::Response<Body> {
     let bytes = message.encoded_len();
-    if bytes <= PIECE_BYTES {
+    if bytes <= ENCODE_BATCH_BYTES {
         return respond_counted(&message, budget, share).await;
     }
-    let mut pieces = match Pieces::new(kind(message), bytes) {
+    let mut pieces = match ChunkedEncoder::new(kind(message), bytes) {
         Ok(pieces) => Box::new(pieces),
         Err(status) => return status.into_http(),
     };
@@ -141,14 +141,14 @@ pub(crate) async fn respond_in_pieces<M: Message>(
     {
         return with_body(Body::Chunks(share.send(pieces).into_stream().boxed()));
     }
-    let next = move || (!pieces.is_done()).then(|| Ok(pieces.next_piece()));
+    let next = move || (!pieces.is_done()).then(|| Ok(pieces.next_chunk()));
     with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
 }
 
 /// Sends a response with its share of the budget, if it has one.
 pub(crate) fn send_with_share(
     response: http::Response<Body>,
-    share: Option<Share>,
+    share: Option<BudgetShare>,
 ) -> http::Response<Body> {
     let Some(share) = share else { return response };
     response.map(|body| match body {
@@ -180,17 +180,18 @@ pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
 /// response without its keys.
 pub(crate) fn respond_rows(
     frame: &RangeResponse,
-    rows: Listing<RangeRows>,
+    rows: RowStream<RangeRows>,
     on_chunk: impl Fn() + Send + 'static,
 ) -> http::Response<Body> {
     let RangeResponse { header, more, count, .. } = *frame;
     let head = RangeResponse { header, ..RangeResponse::default() };
     let tail = RangeResponse { more, count, ..RangeResponse::default() };
     let head_bytes = head.encoded_len();
-    let mut buffer = match begin(head_bytes + rows.bytes + tail.encoded_len(), head_bytes) {
-        Ok(buffer) => buffer,
-        Err(status) => return status.into_http(),
-    };
+    let mut buffer =
+        match begin_grpc_message(head_bytes + rows.bytes + tail.encoded_len(), head_bytes) {
+            Ok(buffer) => buffer,
+            Err(status) => return status.into_http(),
+        };
     head.encode(&mut buffer).expect("the buffer grows");
     let [head, tail] =
         [buffer.freeze(), tail.encode_to_vec().into()].map(|it| stream::iter([Ok(it)]));
@@ -238,7 +239,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_pieces_of_a_range_are_the_encoded_message() {
-        let budget = &Budget::new(1 << 20);
+        let budget = &ResponseBudget::new(1 << 20);
         let kv = |n: usize| KeyValue { value: vec![7; n * 1000].into(), ..Default::default() };
         let header = Some(ResponseHeader { revision: 9, ..Default::default() });
         for (keys, more, budget) in [
@@ -250,7 +251,7 @@ mod tests {
         ] {
             let kvs = (0..keys).map(kv).collect();
             let whole = RangeResponse { header, kvs, more, count: 77 };
-            let mut body = respond_in_pieces(whole.clone(), Reply::ResponseRange, budget, None)
+            let mut body = respond_chunked(whole.clone(), Reply::ResponseRange, budget, None)
                 .await
                 .into_body();
             let mut bytes = BytesMut::new();
@@ -270,7 +271,7 @@ mod tests {
     }
     #[tokio::test]
     async fn a_response_that_is_reclaimed_ends_with_an_error() {
-        let budget = Budget::new(1 << 20);
+        let budget = ResponseBudget::new(1 << 20);
         let value = vec![7; 700 << 10].into();
         let put = PutRequest { value, ..Default::default() };
         let mut body = respond_counted(&put, Some(&budget), None).await.into_body();
@@ -288,7 +289,7 @@ mod tests {
         let put = PutRequest { key: "a".into(), ..Default::default() };
         let message = collect(respond(&put).into_body()).await.unwrap();
         assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
-        let budget = Budget::new(1 << 20);
+        let budget = ResponseBudget::new(1 << 20);
         let lost = budget.reserve(1).await.send(message);
         budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
         let refused = collect(Body::Chunks(lost.into_stream().boxed())).await.unwrap_err();

@@ -9,8 +9,8 @@ use crate::api::certificates::ClientCertificates;
 use crate::api::grpc::handlers::{self, Handlers};
 use crate::api::load::window::Load;
 use crate::api::member::Member;
-use crate::api::memory::budget::Budget;
-use crate::api::memory::unsent::Total;
+use crate::api::memory::budget::ResponseBudget;
+use crate::api::memory::unsent::UnsentTotal;
 use crate::api::methods::METHODS;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::Options;
@@ -47,7 +47,7 @@ pub(crate) struct Services {
     /// Limits the open calls of the JSON gateway, as HTTP/2 does for other clients.
     pub(crate) gateway_calls: Arc<Semaphore>,
     /// The unsent bytes of all connections.
-    pub(crate) unsent: Arc<Total>,
+    pub(crate) unsent: Arc<UnsentTotal>,
     /// The client certificates of all connections.
     pub(crate) certificates: ClientCertificates,
     /// The load statistics of the last minute, by client and prefix.
@@ -125,8 +125,8 @@ impl Services {
     /// The services of a replica that is connected to other members through `peers`.
     pub(crate) fn new(replica: Replica, peers: Transport, options: Options) -> Services {
         let metrics = Metrics::new(&options);
-        let budget = Budget::new(kat_core::budget::scaled(options.answers_bytes_max));
-        let unsent = Arc::<Total>::default();
+        let budget = ResponseBudget::new(kat_core::budget::scaled(options.answers_bytes_max));
+        let unsent = Arc::<UnsentTotal>::default();
         let pool = unsent.pool.clone();
         let (audience, plaintext_url, contenders, slow_lines) = Default::default();
         let member = Arc::new(Member {

@@ -14,20 +14,20 @@ use tonic::{Code, Status};
 use crate::api::grpc::response::Body;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
-use crate::api::memory::intake::Kept;
+use crate::api::memory::intake::StreamMemory;
 use crate::api::methods::Kind;
-use crate::api::metrics::calls::Call;
+use crate::api::metrics::calls::MethodMetrics;
 use crate::api::status::{self, Refusal};
 
 /// How many election timeouts a stream with `hasleader` lasts without a raft leader.
-const LEADERLESS_MAX: u32 = 3;
+const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 /// The memory of an open stream, in bytes: its task, its buffer and its HTTP/2 state.
 pub(crate) const STREAM_BYTES: usize = 12 << 10;
 
 /// Tracks an open call for the metrics. A call that is dropped before `end` counts as cancelled.
 pub(crate) struct OpenCall {
-    pub(crate) call: Arc<Call>,
+    pub(crate) call: Arc<MethodMetrics>,
     is_ended: bool,
     /// The call's start time, if the duration of calls is measured.
     began: Option<Instant>,
@@ -35,8 +35,8 @@ pub(crate) struct OpenCall {
 
 impl OpenCall {
     /// Begins to count a call.
-    pub(crate) fn new(call: Arc<Call>) -> OpenCall {
-        let began = call.is_measured().then(Instant::now);
+    pub(crate) fn new(call: Arc<MethodMetrics>) -> OpenCall {
+        let began = call.measures_open_time().then(Instant::now);
         OpenCall { call, is_ended: false, began }
     }
 
@@ -47,13 +47,13 @@ impl OpenCall {
     }
 
     fn count(&self, code: Code) {
-        self.call.ended(code);
+        self.call.count_ended(code);
         // As in etcd, an error counts as a message.
         if self.call.method.kind == Kind::Unary {
             self.call.sent.inc();
         }
         if let Some(began) = self.began {
-            self.call.was_open(began.elapsed());
+            self.call.observe_open_time(began.elapsed());
         }
     }
 
@@ -92,7 +92,7 @@ pub(crate) async fn end_of_stream(
             return std::future::pending().await;
         }
         let mut missed = 0;
-        while missed < LEADERLESS_MAX {
+        while missed < LEADERLESS_TIMEOUTS_MAX {
             tokio::time::sleep(member.options.election_timeout).await;
             // The watchers of a stuck member get no events either, and must move to another one.
             let replica = &member.replica;
@@ -118,7 +118,7 @@ pub(crate) struct StreamBody {
     /// Whether this body counts sent messages in the load. The service of a bidirectional stream
     /// counts them itself.
     counts_messages: bool,
-    kept: Kept,
+    kept: StreamMemory,
 }
 
 impl StreamBody {
@@ -136,7 +136,7 @@ impl StreamBody {
 
     /// Records the call in the load statistics now, and its messages as they are sent. `kept` holds
     /// the stream's memory.
-    pub(crate) fn counted(mut self, tally: SharedTally, kept: Kept) -> StreamBody {
+    pub(crate) fn counted(mut self, tally: SharedTally, kept: StreamMemory) -> StreamBody {
         tally.with(|tally| tally.finish(0));
         (self.tally, self.kept) = (tally, kept);
         self
@@ -173,7 +173,7 @@ impl StreamBody {
 impl Drop for StreamBody {
     fn drop(&mut self) {
         self.body = Body::End;
-        self.tally.count_rest();
+        self.tally.count_uncharged();
     }
 }
 
@@ -215,7 +215,7 @@ impl HttpBody for StreamBody {
             }
             return Poll::Ready(frame);
         }
-        self.tally.count_rest();
+        self.tally.count_uncharged();
         let Some(end) = &mut self.end else { return Poll::Pending };
         let Poll::Ready(refusal) = end.as_mut().poll(cx) else { return Poll::Pending };
         self.fail(&refusal.into())
@@ -235,10 +235,10 @@ mod tests {
     use prometheus::{Registry, TextEncoder};
 
     use super::*;
-    use crate::api::metrics::calls::Calls;
+    use crate::api::metrics::calls::MethodMetricsTable;
 
     fn streamed(registry: &Registry, body: Body, end: Option<Refusal>) -> StreamBody {
-        let call = Calls::new(registry, false).get("/etcdserverpb.Watch/Watch");
+        let call = MethodMetricsTable::new(registry, false).get("/etcdserverpb.Watch/Watch");
         let end = async move {
             match end {
                 Some(refusal) => refusal,

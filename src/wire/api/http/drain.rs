@@ -1,4 +1,4 @@
-//! [`Drained`]: reads the rest of a request's body after the request was refused.
+//! [`DrainingBody`]: reads the rest of a request's body after the request was refused.
 //!
 //! A refused request's body may be unread when the response is sent. If the connection is
 //! closed then, the kernel resets it, and the client may lose the response. So the rest of
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::runtime::Handle;
 
-use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::inbound::InboundBody;
 
 /// The maximum number of bytes that are drained from a refused request's body.
 const BYTES_MAX: usize = 8 << 20;
@@ -22,24 +22,24 @@ const BYTES_MAX: usize = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request body whose unread rest is drained when the body is dropped.
-pub(crate) struct Drained(Option<Inbound>);
+pub(crate) struct DrainingBody(Option<InboundBody>);
 
-impl Drained {
+impl DrainingBody {
     /// Wraps the body of a request. A client with `Expect` does not send its body before it
     /// is asked to, so there is nothing to read.
-    pub(crate) fn take(request: http::Request<Inbound>) -> http::Request<axum::body::Body> {
+    pub(crate) fn take(request: http::Request<InboundBody>) -> http::Request<axum::body::Body> {
         let is_withheld = request.headers().contains_key(http::header::EXPECT);
         request.map(|body| {
             if is_withheld || body.is_end_stream() {
                 axum::body::Body::new(body)
             } else {
-                axum::body::Body::new(Drained(Some(body)))
+                axum::body::Body::new(DrainingBody(Some(body)))
             }
         })
     }
 }
 
-impl Body for Drained {
+impl Body for DrainingBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -64,7 +64,7 @@ impl Body for Drained {
     }
 }
 
-impl Drop for Drained {
+impl Drop for DrainingBody {
     fn drop(&mut self) {
         let Some(body) = self.0.take().filter(|body| !body.is_end_stream()) else { return };
         if let Ok(runtime) = Handle::try_current() {
@@ -74,7 +74,7 @@ impl Drop for Drained {
 }
 
 /// Reads a body and drops it.
-async fn drain(mut body: Inbound) {
+async fn drain(mut body: InboundBody) {
     let mut left = BYTES_MAX;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {

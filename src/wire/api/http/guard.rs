@@ -15,28 +15,28 @@ use axum::response::Response;
 use http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, StatusCode};
 
-use crate::api::access::{Access, FOREIGN, without_port};
+use crate::api::access::{BrowserAccess, FOREIGN_ORIGIN_ERROR, without_port};
 use crate::api::member::Member;
 use crate::net::respond::refuse;
 
 /// The axum state extractor for the member whose routes are served.
-pub(crate) type Here = State<Arc<Member>>;
+pub(crate) type MemberExtractor = State<Arc<Member>>;
 
 /// Returns the error response if a web page on another host may have sent the request; otherwise
 /// `None`.
-fn refusal(access: &Access, request: &Request) -> Option<Response> {
+fn refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
     let headers = request.headers();
     // With two `Host` headers, a proxy in front of this server may have checked the other one.
     if headers.get_all(HOST).iter().nth(1).is_some() {
         return Some(refuse(StatusCode::BAD_REQUEST, "the request has more than one Host header"));
     }
     let host = host(headers);
-    let is_secured = request.extensions().get::<Secured>().is_some();
+    let is_secured = request.extensions().get::<TlsRequestMarker>().is_some();
     if !is_secured && !access.covers_host(host) {
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         let served = match access {
-            Access::Local => "localhost, 127.0.0.1 and [::1] are served",
-            Access::Listed { .. } => {
+            BrowserAccess::Local => "localhost, 127.0.0.1 and [::1] are served",
+            BrowserAccess::Listed { .. } => {
                 "names that --host-whitelist lists are served, and any name over TLS"
             }
         };
@@ -45,21 +45,25 @@ fn refusal(access: &Access, request: &Request) -> Option<Response> {
     }
     let origin = headers.get(ORIGIN).filter(|origin| !access.covers_origin(origin))?;
     tracing::warn!(?origin, "rejecting cross-origin HTTP request from another host");
-    Some(refuse(StatusCode::FORBIDDEN, FOREIGN))
+    Some(refuse(StatusCode::FORBIDDEN, FOREIGN_ORIGIN_ERROR))
 }
 
 /// Marks a request that came over TLS. Its host name needs no check: a browser only sends
 /// it if the certificate is valid for that name.
 #[derive(Clone, Copy)]
-pub(crate) struct Secured;
+pub(crate) struct TlsRequestMarker;
 
 /// Checks a request for a route of the client port, and adds the CORS headers.
-pub(crate) async fn admit(State(member): Here, request: Request, next: Next) -> Response {
+pub(crate) async fn admit(
+    State(member): MemberExtractor,
+    request: Request,
+    next: Next,
+) -> Response {
     let web = &member.options.web;
     if let Some(refused) = refusal(&web.access, &request) {
         return refused;
     }
-    let origin = web.access.reader(request.headers());
+    let origin = web.access.allow_origin_header(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else {
@@ -81,10 +85,14 @@ pub(crate) async fn admit(State(member): Here, request: Request, next: Next) -> 
 
 /// Checks a request for a route of the metrics listener. As in etcd, those routes are served
 /// to every client if flags list the hosts.
-pub(crate) async fn admit_probe(State(member): Here, request: Request, next: Next) -> Response {
+pub(crate) async fn admit_probe(
+    State(member): MemberExtractor,
+    request: Request,
+    next: Next,
+) -> Response {
     let refused = match &member.options.web.access {
-        access @ Access::Local => refusal(access, &request),
-        Access::Listed { .. } => None,
+        access @ BrowserAccess::Local => refusal(access, &request),
+        BrowserAccess::Listed { .. } => None,
     };
     match refused {
         Some(refused) => refused,
@@ -94,7 +102,11 @@ pub(crate) async fn admit_probe(State(member): Here, request: Request, next: Nex
 
 /// Checks a request on the peer port. A member's request names an IP address, or a host in the
 /// member list. A web page's request has an origin, or names the host of that page.
-pub(crate) async fn admit_member(State(member): Here, request: Request, next: Next) -> Response {
+pub(crate) async fn admit_member(
+    State(member): MemberExtractor,
+    request: Request,
+    next: Next,
+) -> Response {
     let headers = request.headers();
     let has_origin = headers.contains_key(ORIGIN);
     let host = host(headers);
@@ -121,7 +133,7 @@ fn host(headers: &HeaderMap) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::access::Names;
+    use crate::api::access::AllowList;
 
     #[test]
     fn a_host_is_known_without_its_port() {
@@ -151,8 +163,9 @@ mod tests {
 
     #[test]
     fn only_local_hosts_and_origins_are_accepted_by_default() {
-        let status =
-            |head: &[_]| refusal(&Access::default(), &ask(head)).map(|it| it.status().as_u16());
+        let status = |head: &[_]| {
+            refusal(&BrowserAccess::default(), &ask(head)).map(|it| it.status().as_u16())
+        };
         for host in ["localhost:2379", "LOCALHOST", "127.0.0.1:1", "127.0.0.1", "[::1]:1", "[::1]"]
         {
             assert_eq!(status(&[(HOST, host)]), None, "{host}");
@@ -177,18 +190,18 @@ mod tests {
 
     #[test]
     fn responses_name_the_origin_that_may_read_them() {
-        let reader = |access: &Access, origin: &'static str| {
-            let reader = access.reader(ask(&[(ORIGIN, origin)]).headers());
+        let reader = |access: &BrowserAccess, origin: &'static str| {
+            let reader = access.allow_origin_header(ask(&[(ORIGIN, origin)]).headers());
             reader.map(|origin| origin.to_str().unwrap().to_owned())
         };
-        let listed = |origins| Access::Listed { hosts: Names::Any, origins };
-        assert_eq!(reader(&listed(Names::Any), "http://a:1").as_deref(), Some("*"));
-        let one = listed(Names::Only(vec!["http://a:1".to_owned()]));
+        let listed = |origins| BrowserAccess::Listed { hosts: AllowList::Any, origins };
+        assert_eq!(reader(&listed(AllowList::Any), "http://a:1").as_deref(), Some("*"));
+        let one = listed(AllowList::Only(vec!["http://a:1".to_owned()]));
         assert_eq!(reader(&one, "http://a:1").as_deref(), Some("http://a:1"));
         assert_eq!(reader(&one, "http://b:1"), None);
         assert!(refusal(&one, &ask(&[(ORIGIN, "http://b:1")])).is_none(), "it is served");
         let local = "http://localhost:3000";
-        assert_eq!(reader(&Access::Local, local).as_deref(), Some(local));
-        assert_eq!(Access::Local.reader(&HeaderMap::new()), None);
+        assert_eq!(reader(&BrowserAccess::Local, local).as_deref(), Some(local));
+        assert_eq!(BrowserAccess::Local.allow_origin_header(&HeaderMap::new()), None);
     }
 }

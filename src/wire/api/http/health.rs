@@ -8,7 +8,7 @@ use http::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use http::{Method, StatusCode, Uri};
 use tonic::Status;
 
-use super::guard::Here;
+use super::guard::MemberExtractor;
 use crate::api::member::Member;
 use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use kat_core::replica::Doubt;
@@ -17,10 +17,10 @@ use kat_proto::ids::MemberId;
 
 /// How long a pod waits for stock etcd members to resolve its name. CoreDNS caches an answer for 30
 /// s.
-const RESOLVED_WITHIN: Duration = Duration::from_secs(40);
+const DNS_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The route `/health`: one result for all checks.
-pub(crate) async fn health(State(member): Here, method: Method, uri: Uri) -> Response {
+pub(crate) async fn health(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
@@ -55,7 +55,7 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     }
     let is_serializable = query.first("serializable") == Some("true");
     // The serializable form is a liveness probe, and the quorum may need a damaged member.
-    if !is_serializable && is_avoided(member) {
+    if !is_serializable && is_outvoted(member) {
         return Some("DAMAGE".to_owned());
     }
     if !is_serializable && member.replica.status().leader.is_none() {
@@ -68,7 +68,7 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
 /// Whether clients should use another member, because this member's store differs from the
 /// majority's and would give wrong answers. A member with a damaged file gives no wrong answers,
 /// and stays ready.
-fn is_avoided(member: &Member) -> bool {
+fn is_outvoted(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
 }
 
@@ -84,13 +84,13 @@ fn check_reached(member: &Member) -> Result<(), String> {
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
     let (members, leader) = (member.reader().members(), member.replica.status().leader);
     set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
-    if peers.awaits_stock_call(RESOLVED_WITHIN) {
+    if peers.awaits_stock_stream(DNS_RESOLUTION_TIMEOUT) {
         return Err("a member with stock etcd does not reach this pod yet".to_owned());
     }
     let is_pod = |id: &MemberId| {
         members.iter().any(|it| it.id == id.0 && set.pod_at(&it.peer_ur_ls).is_some())
     };
-    match leader.filter(is_pod).is_some_and(|leader| peers.awaits_call_of(leader)) {
+    match leader.filter(is_pod).is_some_and(|leader| peers.awaits_stream_of(leader)) {
         true => Err("the raft leader does not reach this pod yet".to_owned()),
         false => Ok(()),
     }
@@ -124,8 +124,8 @@ enum Check {
     NonLearner,
 }
 
-const LIVE: &[Check] = &[Check::SerializableRead];
-const READY: &[Check] =
+const LIVEZ_CHECKS: &[Check] = &[Check::SerializableRead];
+const READYZ_CHECKS: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 impl Check {
@@ -142,7 +142,7 @@ impl Check {
         let reason = |error: Status| error.message().to_owned();
         match self {
             Check::DataCorruption => {
-                if is_avoided(member) {
+                if is_outvoted(member) {
                     return Err("the member is damaged".to_owned());
                 }
                 let mut alarms = member.reader().alarms().into_iter();
@@ -159,30 +159,30 @@ impl Check {
     }
 }
 
-pub(crate) async fn livez(State(member): Here, method: Method, uri: Uri) -> Response {
-    run_all(&member, "livez", LIVE, &method, &Query::of(&uri)).await
+pub(crate) async fn livez(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
+    run_all(&member, "livez", LIVEZ_CHECKS, &method, &Query::of(&uri)).await
 }
 
-pub(crate) async fn readyz(State(member): Here, method: Method, uri: Uri) -> Response {
-    run_all(&member, "readyz", READY, &method, &Query::of(&uri)).await
+pub(crate) async fn readyz(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
+    run_all(&member, "readyz", READYZ_CHECKS, &method, &Query::of(&uri)).await
 }
 
 pub(crate) async fn livez_check(
-    here: Here,
+    here: MemberExtractor,
     name: Path<String>,
     method: Method,
     uri: Uri,
 ) -> Response {
-    run_one(&here, "livez", LIVE, &name, &method, &uri).await
+    run_one(&here, "livez", LIVEZ_CHECKS, &name, &method, &uri).await
 }
 
 pub(crate) async fn readyz_check(
-    here: Here,
+    here: MemberExtractor,
     name: Path<String>,
     method: Method,
     uri: Uri,
 ) -> Response {
-    run_one(&here, "readyz", READY, &name, &method, &uri).await
+    run_one(&here, "readyz", READYZ_CHECKS, &name, &method, &uri).await
 }
 
 async fn run_all(

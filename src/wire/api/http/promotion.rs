@@ -5,7 +5,7 @@ use axum::response::Response;
 use http::{HeaderMap, StatusCode};
 use tonic::Status;
 
-use super::guard::Here;
+use super::guard::MemberExtractor;
 use crate::api::client::Credentials;
 use crate::api::services::cluster::ClusterService;
 use crate::api::status;
@@ -14,7 +14,7 @@ use crate::transport::encode_members;
 
 /// Promotes a learner, on behalf of the client whose token is in the headers.
 pub(crate) async fn promote(
-    State(member): Here,
+    State(member): MemberExtractor,
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Response {

@@ -16,12 +16,12 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderValue};
 use http::{Method, StatusCode, Uri};
 use tower::ServiceExt as _;
 
-use super::drain::Drained;
-use super::guard::{self, Here, Secured};
+use super::drain::DrainingBody;
+use super::guard::{self, MemberExtractor, TlsRequestMarker};
 use super::{health, promotion};
 use crate::api::client::{Audience, ClientInfo, Credentials};
 use crate::api::gateway::{Gateway, websocket};
-use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
 use crate::api::metrics::prefixes;
@@ -42,13 +42,13 @@ pub(crate) struct Routes {
 impl Routes {
     /// The routes of a member.
     pub(crate) fn new(member: Arc<Member>) -> Routes {
-        Routes { router: client_port(Arc::clone(&member)), member }
+        Routes { router: client_router(Arc::clone(&member)), member }
     }
 
     /// Responds to a request that is not a gRPC call.
     pub(crate) async fn respond(
         &self,
-        mut request: http::Request<Inbound>,
+        mut request: http::Request<InboundBody>,
         gateway: &Gateway,
         client: &ClientInfo,
     ) -> http::Response<ResponseBody> {
@@ -62,13 +62,13 @@ impl Routes {
             let refused = refuse(StatusCode::BAD_REQUEST, NAME_IS_IGNORED);
             return refused.map(|body| ResponseBody::Other(tonic::body::Body::new(body)));
         }
-        let mut request = Drained::take(request);
+        let mut request = DrainingBody::take(request);
         request.extensions_mut().insert(gateway.clone());
         if !is_for_gateway {
             client.add_to(request.extensions_mut());
         }
         if client.is_secured {
-            request.extensions_mut().insert(Secured);
+            request.extensions_mut().insert(TlsRequestMarker);
         }
         let Ok(response) = self.router.clone().oneshot(request).await;
         response.map(|body| ResponseBody::Other(tonic::body::Body::new(body)))
@@ -87,10 +87,10 @@ fn without_empty_parts(uri: &Uri) -> Option<Uri> {
     format!("{path}{query}").parse().ok()
 }
 
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 /// All routes of the client port.
-fn client_port(member: Arc<Member>) -> Router {
+fn client_router(member: Arc<Member>) -> Router {
     let web = member.options.web.clone();
     let mut routes = routes().route("/version", any(version)).route("/debug/vars", any(variables));
     if web.has_gateway {
@@ -105,7 +105,7 @@ fn client_port(member: Arc<Member>) -> Router {
 }
 
 /// Returns the router of the metrics listener, with the program's additional routes `more`.
-pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
+pub(crate) fn metrics_router(member: Arc<Member>, more: Router) -> Router {
     routes()
         .with_state(Arc::clone(&member))
         .merge(more)
@@ -114,11 +114,11 @@ pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
 }
 
 /// Returns the router of the peer port, with the program's additional routes `more`.
-pub(crate) fn for_members(member: Arc<Member>, more: Router) -> Router {
+pub(crate) fn peer_router(member: Arc<Member>, more: Router) -> Router {
     let promotion = Router::new()
         .route("/members/promote/{id}", post(promotion::promote))
         .with_state(Arc::clone(&member));
-    let routes = member.peers.routes().merge(promotion).merge(more);
+    let routes = member.peers.peer_router().merge(promotion).merge(more);
     let routes = member.peers.refuse_revoked(routes);
     routes.layer(middleware::from_fn_with_state(member, guard::admit_member))
 }
@@ -133,7 +133,7 @@ fn routes() -> Router<Arc<Member>> {
         .route("/metrics", any(metrics))
 }
 
-async fn version(State(member): Here, method: Method) -> Response {
+async fn version(State(member): MemberExtractor, method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
@@ -149,7 +149,7 @@ async fn gateway(Extension(gateway): Extension<Gateway>, request: Request) -> Re
 }
 
 /// The route `/debug/vars`: the state of the process, under the names of etcd's variables.
-async fn variables(State(member): Here, method: Method) -> Response {
+async fn variables(State(member): MemberExtractor, method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
@@ -172,7 +172,7 @@ async fn variables(State(member): Here, method: Method) -> Response {
     respond(StatusCode::OK, "application/json; charset=utf-8", body.to_string())
 }
 
-async fn metrics(State(member): Here, request: Request) -> Response {
+async fn metrics(State(member): MemberExtractor, request: Request) -> Response {
     // This route needs no login, but only an administrator may learn the names of keys.
     let credentials = Credentials::read(request.headers(), request.extensions());
     // A listener for metrics may admit callers that no listener for clients does.
@@ -182,15 +182,15 @@ async fn metrics(State(member): Here, request: Request) -> Response {
     let scrapes = &member.metrics.scrapes;
     scrapes.running.inc();
     let mut families = member.peers.metrics();
-    families.extend(prefixes::take(member.reader(), may_name));
+    families.extend(prefixes::collect_prefix_metrics(member.reader(), may_name));
     let text = member.metrics.text(&member.replica, &member.options, families);
     scrapes.running.dec();
     scrapes.answered.inc();
     let accepted = request.headers().get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if !accepted.is_some_and(accepts_gzip) {
-        return respond(StatusCode::OK, METRICS, text);
+        return respond(StatusCode::OK, METRICS_CONTENT_TYPE, text);
     }
-    let mut response = respond(StatusCode::OK, METRICS, gzip(text.as_bytes()));
+    let mut response = respond(StatusCode::OK, METRICS_CONTENT_TYPE, gzip(text.as_bytes()));
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response
 }

@@ -22,7 +22,7 @@ use crate::net::filter::Filter;
 /// The HTTP/2 preface.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The size of an HTTP/2 frame header, in bytes: length, type, flags and stream ID.
-pub(crate) const HEAD_BYTES: usize = 9;
+pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 /// The frame type HEADERS, which begins a request, and its flags.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
@@ -94,24 +94,24 @@ impl FrameChecker {
             self.pass(bytes);
             return self.unchecked == 0;
         }
-        let Some(head) = self.received.first_chunk::<HEAD_BYTES>() else { return false };
+        let Some(head) = self.received.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
         if head[3] != HEADERS || length > FRAME_BYTES_MAX {
-            self.unchecked = HEAD_BYTES + length;
+            self.unchecked = FRAME_HEADER_BYTES + length;
             return true;
         }
-        if self.received.len() < HEAD_BYTES + length {
+        if self.received.len() < FRAME_HEADER_BYTES + length {
             return false;
         }
-        match with_valid_authority(&self.received[..HEAD_BYTES + length]) {
+        match with_valid_authority(&self.received[..FRAME_HEADER_BYTES + length]) {
             Some(frame) => {
                 self.replaces = true;
-                self.received.advance(HEAD_BYTES + length);
+                self.received.advance(FRAME_HEADER_BYTES + length);
                 self.ready.extend_from_slice(&frame);
             }
             None => {
                 self.is_done = !self.replaces;
-                self.pass(HEAD_BYTES + length);
+                self.pass(FRAME_HEADER_BYTES + length);
             }
         }
         true
@@ -131,9 +131,9 @@ impl FrameChecker {
 /// Returns a HEADERS frame with its invalid `:authority` replaced; `None` if it needs no change.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
-    let (mut begin, mut end) = (HEAD_BYTES, frame.len());
+    let (mut begin, mut end) = (FRAME_HEADER_BYTES, frame.len());
     if flags & PADDED != 0 {
-        end = end.checked_sub(usize::from(*frame.get(HEAD_BYTES)?))?;
+        end = end.checked_sub(usize::from(*frame.get(FRAME_HEADER_BYTES)?))?;
         begin += 1;
     }
     if flags & WITH_PRIORITY != 0 {
@@ -141,12 +141,12 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     }
     let block = frame.get(begin..end)?;
     let authority = hpack::authority(block)?;
-    show(&authority.text);
+    print_authority(&authority.text);
     if uri::Authority::try_from(&authority.text[..]).is_ok() {
         return None;
     }
     let block = authority.replaced_in(block);
-    let length = frame.len() - HEAD_BYTES - (end - begin) + block.len();
+    let length = frame.len() - FRAME_HEADER_BYTES - (end - begin) + block.len();
     let length = u32::try_from(length).ok()?;
     let mut replaced = length.to_be_bytes()[1..].to_vec();
     replaced.extend_from_slice(&frame[3..begin]);
@@ -157,7 +157,7 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
 
 /// Writes a request's `:authority` to standard error if `GODEBUG` has `http2debug=2`, as Go's
 /// servers do. etcd's own tests look for this line.
-fn show(authority: &[u8]) {
+fn print_authority(authority: &[u8]) {
     static IS_ON: LazyLock<bool> = LazyLock::new(|| {
         let options = std::env::var("GODEBUG").unwrap_or_default();
         options.split(',').any(|option| option == "http2debug=2")

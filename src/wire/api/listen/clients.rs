@@ -54,7 +54,7 @@ pub(crate) struct ClientSlot {
 impl ClientLimit {
     pub(crate) fn new() -> Arc<ClientLimit> {
         let (unused, (admitted, queue)) = (Unused::new(Role::Calls), Default::default());
-        Arc::new(ClientLimit { files: ConnectionLimit::of_clients(), unused, admitted, queue })
+        Arc::new(ClientLimit { files: ConnectionLimit::for_clients(), unused, admitted, queue })
     }
 
     /// Returns how many further clients would be served without a wait.

@@ -26,22 +26,22 @@ use crate::api::gateway::Gateway;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
-use crate::api::grpc::inbound::Inbound;
-use crate::api::grpc::lingering::Lingering;
-use crate::api::grpc::metadata::drop_unread;
+use crate::api::grpc::inbound::InboundBody;
+use crate::api::grpc::lingering::LingeringBody;
+use crate::api::grpc::metadata::drop_unused_headers;
 use crate::api::grpc::response::Body;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::Routes;
 use crate::api::listen::authority::AuthorityRewriter;
 use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::frames::FrameMerger;
-use crate::api::listen::half_close::Responses;
+use crate::api::listen::half_close::ResponseState;
 use crate::api::listen::listener::Protocols;
 use crate::api::listen::resets::ResetGuard;
 use crate::api::listen::usage::{Holding, OpenRequest};
 use crate::api::memory::chunks::CHUNK_BYTES;
 use crate::api::memory::intake::{self, stream_window_bytes};
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::unsent::UnsentBytes;
 use crate::api::options::Options;
 use crate::net::channel::lazy_channel;
 use crate::net::filter::{Filter, Filtered};
@@ -68,7 +68,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of open streams on a connection without gRPC calls. An HTTP client has only a
 /// few requests open at once.
-const PAGE_STREAMS_MAX: usize = 16;
+const HTTP_STREAMS_MAX: usize = 16;
 
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
@@ -84,12 +84,12 @@ const HEADERS_MAX: usize = 1000;
 
 /// The buffer size of an in-memory connection, in bytes per direction. When it is full, the sender
 /// waits.
-const MEMORY_BYTES: usize = 256 << 10;
+const DUPLEX_BUFFER_BYTES: usize = 256 << 10;
 
 /// The HTTP/2 settings of a listener.
 pub(super) fn settings(role: Role, options: &Options) -> http2::Server {
     let streams_max =
-        if role == Role::Calls { budget::scaled(STREAMS_MAX) } else { PAGE_STREAMS_MAX };
+        if role == Role::Calls { budget::scaled(STREAMS_MAX) } else { HTTP_STREAMS_MAX };
     http2::Server {
         role,
         streams_max: options.streams_max.min(u32::try_from(streams_max).unwrap_or(u32::MAX)),
@@ -139,58 +139,58 @@ fn http1_protocol() -> http1::Builder {
 
 /// A hyper executor whose tasks inherit their connection's fairness flow and CPU meter.
 #[derive(Clone, Copy)]
-struct Inheriting;
+struct InheritingExecutor;
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Inheriting {
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for InheritingExecutor {
     fn execute(&self, task: F) {
         tokio::spawn(Flow::current().scope(Meter::current().scope(task)));
     }
 }
 
 /// The state that all connections of clients share.
-pub(crate) struct Shared {
+pub(crate) struct ServerState {
     /// The gRPC services.
     pub(crate) services: Arc<Services>,
     /// The HTTP routes, including the JSON gateway.
     routes: Routes,
-    protocol: Builder<Inheriting>,
+    protocol: Builder<InheritingExecutor>,
     streams_max: u32,
 }
 
-impl Shared {
+impl ServerState {
     /// Makes the routes and settings for the services of a member.
-    pub(crate) fn new(services: Arc<Services>) -> Shared {
+    pub(crate) fn new(services: Arc<Services>) -> ServerState {
         let routes = Routes::new(Arc::clone(&services.member));
         let mut http2 = settings(Role::Calls, &services.member.options);
         http2.send_buffer_bytes = services.member.pool.as_ref().map(|_| CHUNK_BYTES);
-        let mut protocol = protocol(Inheriting, &http2);
+        let mut protocol = protocol(InheritingExecutor, &http2);
         if services.member.pool.is_some() {
             // Otherwise hyper copies each chunk into a buffer that never shrinks.
             protocol.http1().writev(true);
         }
-        Shared { services, routes, protocol, streams_max: http2.streams_max }
+        ServerState { services, routes, protocol, streams_max: http2.streams_max }
     }
 }
 
 /// A connection of a client.
 struct Connection {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     client: ClientInfo,
     protocols: Protocols,
     dispatcher: Dispatcher,
     gateway: Gateway,
-    unsent: Arc<Unsent>,
+    unsent: Arc<UnsentBytes>,
 }
 
 impl Connection {
     fn new(
-        shared: Arc<Shared>,
+        shared: Arc<ServerState>,
         client: ClientInfo,
         protocols: Protocols,
         stop: CancellationToken,
     ) -> Connection {
         let services = &shared.services;
-        let unsent = Unsent::new(Arc::clone(&services.unsent));
+        let unsent = UnsentBytes::new(Arc::clone(&services.unsent));
         let dispatcher = Dispatcher::new(
             Arc::clone(services),
             client.clone(),
@@ -204,18 +204,18 @@ impl Connection {
     /// Responds to a request, once the client has read enough of the earlier responses.
     async fn respond(
         &self,
-        mut request: Box<http::Request<Inbound>>,
+        mut request: Box<http::Request<InboundBody>>,
     ) -> http::Response<CountedBody> {
         let is_call = self.is_call(&request);
         if is_call {
-            drop_unread(request.headers_mut());
+            drop_unused_headers(request.headers_mut());
         }
         let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
         if let Some(intake) = intake {
             *request = request.map(|body| body.counted(intake));
         }
         match intake.map(|intake| intake.hold(0)).transpose() {
-            Ok(_waiting) => self.unsent.has_room().await,
+            Ok(_waiting) => self.unsent.await_room().await,
             Err(status) => return count(&self.unsent, status.into_http()),
         }
         // Boxed, so that a request that waits above takes less memory.
@@ -224,7 +224,7 @@ impl Connection {
                 return self.dispatcher.respond(request).await;
             }
             if !request.uri().path().starts_with("/v3") {
-                self.dispatcher.account.count_rest();
+                self.dispatcher.account.count_uncharged();
             }
             // In a box of its own, or every call would take as much memory as an HTTP request.
             let page = self.shared.routes.respond(*request, &self.gateway, &self.client);
@@ -240,7 +240,7 @@ impl Connection {
 
     /// Refuses a request because its connection was not granted memory. The status tells the client
     /// to retry.
-    fn refuse(&self, request: &http::Request<Inbound>) -> http::Response<CountedBody> {
+    fn refuse(&self, request: &http::Request<InboundBody>) -> http::Response<CountedBody> {
         let text = intake::refusal().message().to_owned();
         let response = match self.is_call(request) {
             true => Status::unavailable(text).into_http(),
@@ -251,7 +251,7 @@ impl Connection {
     }
 
     /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
-    fn is_call(&self, request: &http::Request<Inbound>) -> bool {
+    fn is_call(&self, request: &http::Request<InboundBody>) -> bool {
         if request.version() != http::Version::HTTP_2 {
             return false;
         }
@@ -271,7 +271,7 @@ impl Connection {
 /// Serves a connection until it closes, or until one second after `stop`. The caller runs it in the
 /// scope of a [`Meter`].
 pub(crate) async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     io: Box<dyn AnyIo>,
     slot: Option<Arc<ClientSlot>>,
     client: ClientInfo,
@@ -285,13 +285,13 @@ pub(crate) async fn serve(
     let received_bytes = Arc::new(AtomicU64::new(0));
     let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
     let (_slot, counted) = (slot.clone(), Arc::clone(&received_bytes));
-    let filter = Metered { received_bytes: counted, has_sent: false, _slot };
-    let responses = Responses::default();
+    let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot };
+    let responses = ResponseState::default();
     let io = responses.connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
         // Boxed, or each future that the request passes through would hold two copies of it.
-        let request = Box::new(Lingering::wrap(request).map(Inbound::Direct));
+        let request = Box::new(LingeringBody::wrap(request).map(InboundBody::Direct));
         let slot = slot.clone();
         async move {
             let waiting = slot.as_ref().filter(|slot| slot.must_wait(request.uri().path()));
@@ -369,14 +369,18 @@ pub(crate) async fn run<C, E: fmt::Display>(
 /// An in-memory channel to the gRPC services, for a client inside this process. It must be
 /// created and used inside a tokio runtime. Its connections end when it is dropped, or with
 /// `stop`.
-pub(crate) fn channel(shared: Arc<Shared>, client: ClientInfo, stop: CancellationToken) -> Channel {
+pub(crate) fn channel(
+    shared: Arc<ServerState>,
+    client: ClientInfo,
+    stop: CancellationToken,
+) -> Channel {
     channel_to(move || Some((Arc::clone(&shared), stop.clone())), client)
 }
 
 /// Like `channel`, but each new connection goes to the member that `find` returns. `None` means
 /// that the member has stopped, and the connection is refused.
 pub(crate) fn channel_to(
-    find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
+    find: impl Fn() -> Option<(Arc<ServerState>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
 ) -> Channel {
     let connector = Box::new(move || {
@@ -385,7 +389,7 @@ pub(crate) fn channel_to(
                 io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
             return boxed(std::future::ready(Err(stopped)));
         };
-        let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
+        let (ours, theirs) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
         let connection = serve(shared, Box::new(ours), None, client.clone(), Protocols::All, stop);
         tokio::spawn(boxed(Meter::default().scope(connection)));
         boxed(std::future::ready(Ok(Box::new(theirs) as Box<dyn AnyIo>)))
@@ -394,7 +398,7 @@ pub(crate) fn channel_to(
 }
 
 /// Counts the bytes that a connection receives, and notes whether it has sent any.
-struct Metered {
+struct TrafficCounter {
     /// Bytes received on this connection.
     received_bytes: Arc<AtomicU64>,
     /// Whether anything was sent yet.
@@ -403,7 +407,7 @@ struct Metered {
     _slot: Option<Arc<ClientSlot>>,
 }
 
-impl Filter for Metered {
+impl Filter for TrafficCounter {
     fn poll_read<I: AsyncRead + Unpin>(
         &mut self,
         io: &mut I,

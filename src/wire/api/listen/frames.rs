@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::coop;
 
-use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
+use crate::api::listen::authority::{FRAME_HEADER_BYTES, PREFACE};
 use crate::net::filter::Filter;
 
 /// The frame type DATA, and its flags.
@@ -52,7 +52,7 @@ struct Frames {
     /// Whether the connection uses a protocol other than HTTP/2.
     is_other: bool,
     /// The header of a frame that is received in parts.
-    head: [u8; HEAD_BYTES],
+    head: [u8; FRAME_HEADER_BYTES],
     head_bytes: usize,
     /// Bytes left of the payload of a frame.
     left: usize,
@@ -67,7 +67,7 @@ struct OpenFrame {
 }
 
 /// Returns the length of a frame's payload.
-pub(super) fn length(head: &[u8; HEAD_BYTES]) -> usize {
+pub(super) fn length(head: &[u8; FRAME_HEADER_BYTES]) -> usize {
     usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2])
 }
 
@@ -87,10 +87,11 @@ impl Frames {
                 self.left -= count;
                 continue;
             }
-            let whole = bytes[from..].first_chunk::<HEAD_BYTES>().filter(|_| self.head_bytes == 0);
+            let whole =
+                bytes[from..].first_chunk::<FRAME_HEADER_BYTES>().filter(|_| self.head_bytes == 0);
             let Some(head) = whole.copied() else {
                 self.head[self.head_bytes] = bytes[from];
-                self.head_bytes = (self.head_bytes + 1) % HEAD_BYTES;
+                self.head_bytes = (self.head_bytes + 1) % FRAME_HEADER_BYTES;
                 if self.head_bytes == 0 {
                     self.left = length(&self.head);
                 }
@@ -99,15 +100,15 @@ impl Frames {
                 continue;
             };
             self.left = length(&head);
-            let is_whole = self.left <= bytes.len() - from - HEAD_BYTES;
+            let is_whole = self.left <= bytes.len() - from - FRAME_HEADER_BYTES;
             let is_small = is_whole && (1..=SMALL_BYTES_MAX).contains(&self.left);
             let [_, _, _, kind, flags, stream @ ..] = head;
             if (kind, flags, self.left) == (DATA, 0, 0) {
-                from += HEAD_BYTES;
+                from += FRAME_HEADER_BYTES;
                 continue;
             }
             if kind != DATA || flags & PADDED != 0 || !is_small {
-                shift(bytes, (&mut from, &mut to), HEAD_BYTES);
+                shift(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
                 open = None;
                 continue;
             }
@@ -116,13 +117,13 @@ impl Frames {
             };
             let mut merged = match open.take().filter(takes) {
                 Some(open) => {
-                    from += HEAD_BYTES;
+                    from += FRAME_HEADER_BYTES;
                     bytes[open.at + 4] |= flags;
                     open
                 }
                 None => {
                     let at = to;
-                    shift(bytes, (&mut from, &mut to), HEAD_BYTES);
+                    shift(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
                     OpenFrame { at, length: 0, stream }
                 }
             };
@@ -210,7 +211,7 @@ mod tests {
     fn decode(mut bytes: &[u8]) -> Vec<Frame> {
         bytes = bytes.strip_prefix(PREFACE).unwrap();
         let mut frames = Vec::new();
-        while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() {
+        while let Some((head, rest)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>() {
             let (payload, rest) = rest.split_at(length(head));
             frames.push((head[3], head[4], head[8], payload.to_vec()));
             bytes = rest;

@@ -3,7 +3,7 @@
 //!
 //! A server cannot distinguish such a client from one that has disconnected, and hyper drops the
 //! request of either. hyper's option for half-closed connections would keep the watches and the
-//! waiting locks of disconnected clients. So [`HalfClosable`] delays the EOF, but only while a
+//! waiting locks of disconnected clients. So [`HalfCloseFilter`] delays the EOF, but only while a
 //! request is open that ends by itself.
 
 use std::io;
@@ -24,7 +24,8 @@ use crate::net::filter::{Filter, Filtered};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The suffixes of the JSON gateway's paths whose calls may last until their client disconnects.
-const WAITING: [&str; 4] = ["/watch", "/lock/lock", "/election/campaign", "/election/observe"];
+const LONG_LIVED_PATH_SUFFIXES: [&str; 4] =
+    ["/watch", "/lock/lock", "/election/campaign", "/election/observe"];
 
 /// The states of a response: none is pending, it is being built, or it is complete and may still be
 /// in hyper's buffer.
@@ -34,43 +35,46 @@ const BUFFERED: u8 = 2;
 
 /// The state of the response on a connection. HTTP/1 has one at a time.
 #[derive(Clone, Default)]
-pub(super) struct Responses(Arc<AtomicU8>);
+pub(super) struct ResponseState(Arc<AtomicU8>);
 
-impl Responses {
+impl ResponseState {
     /// Marks the response to a request as pending, unless the request is HTTP/2 or lasts until its
     /// client disconnects.
-    pub(super) fn begin<B>(&self, request: &http::Request<B>) -> Due {
+    pub(super) fn begin<B>(&self, request: &http::Request<B>) -> PendingResponse {
         if request.version() == http::Version::HTTP_2 || ends_with_client(request.uri().path()) {
-            return Due(None);
+            return PendingResponse(None);
         }
         self.0.store(OPEN, Ordering::Relaxed);
-        Due(Some(self.clone()))
+        PendingResponse(Some(self.clone()))
     }
 
     /// Wraps a connection in the filter that delays its EOF while a response is pending.
-    pub(super) fn connection<I>(&self, io: I) -> Filtered<I, HalfClosable> {
-        Filtered { io, filter: HalfClosable { responses: self.clone(), held: None } }
+    pub(super) fn connection<I>(&self, io: I) -> Filtered<I, HalfCloseFilter> {
+        Filtered { io, filter: HalfCloseFilter { responses: self.clone(), held: None } }
     }
 }
 
 /// Whether a request must end at the client's EOF, because it would not end by itself.
 fn ends_with_client(path: &str) -> bool {
     let carries_raft = path.starts_with("/raft") && path != "/raft/probing";
-    carries_raft || WAITING.iter().any(|ending| path.ends_with(ending))
+    carries_raft || LONG_LIVED_PATH_SUFFIXES.iter().any(|ending| path.ends_with(ending))
 }
 
 /// A guard that marks a response as pending, so that the connection's EOF is delayed.
-pub(super) struct Due(Option<Responses>);
+pub(super) struct PendingResponse(Option<ResponseState>);
 
-impl Due {
+impl PendingResponse {
     /// Moves the guard into the response's body, so that the response is pending until its body is
     /// dropped.
-    pub(super) fn with<B>(self, response: http::Response<B>) -> http::Response<Holding<B, Due>> {
+    pub(super) fn with<B>(
+        self,
+        response: http::Response<B>,
+    ) -> http::Response<Holding<B, PendingResponse>> {
         response.map(|body| Holding::new(body, self))
     }
 }
 
-impl Drop for Due {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
         if let Some(responses) = &self.0 {
             responses.0.store(BUFFERED, Ordering::Relaxed);
@@ -79,13 +83,13 @@ impl Drop for Due {
 }
 
 /// A connection filter that reports the client's EOF only after the pending response is sent.
-pub(super) struct HalfClosable {
-    responses: Responses,
+pub(super) struct HalfCloseFilter {
+    responses: ResponseState,
     /// The response timeout, set while the EOF is delayed.
     held: Option<Pin<Box<Sleep>>>,
 }
 
-impl Filter for HalfClosable {
+impl Filter for HalfCloseFilter {
     fn poll_read<I: AsyncRead + Unpin>(
         &mut self,
         io: &mut I,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use crate::api::certificates::ClientCertificate;
 use crate::api::client::ClientInfo;
 use crate::api::listen::clients::ClientSlot;
-use crate::api::listen::connection::{self, Shared};
-use crate::api::listen::listener::{Accepted, ListenerConfig};
+use crate::api::listen::connection::{self, ServerState};
+use crate::api::listen::listener::{AcceptedStream, ListenerConfig};
 use crate::api::listen::usage::{Stage, Usage};
 use crate::net::io::AnyIo;
 use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
@@ -19,8 +19,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Does the handshake and serves a client connection until it closes, or until one second after its
 /// slot is cancelled.
 pub(crate) async fn serve(
-    shared: Arc<Shared>,
-    accepted: Accepted,
+    shared: Arc<ServerState>,
+    accepted: AcceptedStream,
     slot: ClientSlot,
     config: ListenerConfig,
 ) {
@@ -29,14 +29,15 @@ pub(crate) async fn serve(
     let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config, &slot.usage))).await;
     let Some(Some((io, mut client))) = shown else { return };
     let certificates = &shared.services.certificates;
-    let _open = client.certificate.take().map(|it| certificates.see(*it, Instant::now()));
+    let _open =
+        client.certificate.take().map(|it| certificates.record_handshake(*it, Instant::now()));
     connection::serve(shared, io, Some(Arc::new(slot)), client, config.protocols, stop).await;
 }
 
 /// Waits for the first byte, and does the TLS handshake if the listener is configured for TLS.
 /// Returns the stream and the client's identity, or `None` if the client is rejected.
 pub(super) async fn identify(
-    accepted: Accepted,
+    accepted: AcceptedStream,
     config: &ListenerConfig,
     usage: &Usage,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
@@ -62,11 +63,11 @@ pub(super) async fn identify(
 }
 
 /// A client before any handshake: only its address is known.
-fn plain(accepted: &Accepted) -> ClientInfo {
+fn plain(accepted: &AcceptedStream) -> ClientInfo {
     ClientInfo { remote: accepted.address(), ..ClientInfo::default() }
 }
 
-async fn is_secured(accepted: &Accepted) -> Option<bool> {
+async fn is_secured(accepted: &AcceptedStream) -> Option<bool> {
     match accepted.first_byte().await {
         Ok(first) => first.map(is_handshake),
         Err(error) => {
@@ -77,7 +78,7 @@ async fn is_secured(accepted: &Accepted) -> Option<bool> {
 }
 
 async fn secure(
-    accepted: Accepted,
+    accepted: AcceptedStream,
     tls: &Tls,
     remote: &str,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {

@@ -20,7 +20,7 @@ const LETTER_BITS: usize = 5;
 /// The length in bits of the Huffman code of each byte. The codes are canonical, so they
 /// follow from their lengths.
 #[rustfmt::skip]
-const BITS: [u8; 256] = [
+const HUFFMAN_CODE_BITS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28,
     28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
     6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6,
@@ -48,11 +48,11 @@ struct Codes {
 }
 
 static CODES: LazyLock<Codes> = LazyLock::new(|| {
-    let mut bytes = Vec::with_capacity(BITS.len());
+    let mut bytes = Vec::with_capacity(HUFFMAN_CODE_BITS.len());
     let mut code = 0;
     let lengths = std::array::from_fn(|bits| {
         let begin = bytes.len();
-        let of_length = |byte: &u8| usize::from(BITS[usize::from(*byte)]) == bits;
+        let of_length = |byte: &u8| usize::from(HUFFMAN_CODE_BITS[usize::from(*byte)]) == bits;
         bytes.extend((0..=u8::MAX).filter(of_length));
         code <<= 1;
         let first = code;
@@ -63,7 +63,7 @@ static CODES: LazyLock<Codes> = LazyLock::new(|| {
 });
 
 /// Decodes Huffman-coded bytes; `None` if they are not valid.
-fn decoded(coded: &[u8]) -> Option<Vec<u8>> {
+fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let (mut code, mut bits) = (0_u32, 0);
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
@@ -122,7 +122,7 @@ impl Authority {
     /// length.
     pub(crate) fn replaced_in(&self, block: &[u8]) -> Vec<u8> {
         let letters = self.text.len().max(1);
-        let name = if self.is_coded { coded(letters) } else { vec![LETTER; letters] };
+        let name = if self.is_coded { huffman_filler(letters) } else { vec![LETTER; letters] };
         let mut replaced = block[..self.at.start].to_vec();
         push_length(self.is_coded, name.len(), &mut replaced);
         replaced.extend(name);
@@ -133,7 +133,7 @@ impl Authority {
 
 /// Huffman-encodes `LETTER`, repeated `letters` times. That letter has one of the shortest codes,
 /// so the result is never longer than the original.
-fn coded(letters: usize) -> Vec<u8> {
+fn huffman_filler(letters: usize) -> Vec<u8> {
     let bits = letters * LETTER_BITS;
     let bit = |at: usize| match at < bits {
         true => LETTER_CODE >> (LETTER_BITS - 1 - at % LETTER_BITS) & 1,
@@ -162,14 +162,14 @@ fn low_bits(number: usize) -> u8 {
 }
 
 /// A string literal in an HPACK header block, which may be Huffman-coded.
-struct Text<'a> {
+struct StringLiteral<'a> {
     is_coded: bool,
     bytes: &'a [u8],
 }
 
-impl Text<'_> {
+impl StringLiteral<'_> {
     fn text(&self) -> Option<Vec<u8>> {
-        if self.is_coded { decoded(self.bytes) } else { Some(self.bytes.to_vec()) }
+        if self.is_coded { huffman_decode(self.bytes) } else { Some(self.bytes.to_vec()) }
     }
 }
 
@@ -198,12 +198,12 @@ impl<'a> Fields<'a> {
         None
     }
 
-    fn string(&mut self) -> Option<Text<'a>> {
+    fn string(&mut self) -> Option<StringLiteral<'a>> {
         let is_coded = self.block.get(self.at)? & 0x80 != 0;
         let length = self.number(7)?;
         let bytes = self.block.get(self.at..self.at + length)?;
         self.at += length;
-        Some(Text { is_coded, bytes })
+        Some(StringLiteral { is_coded, bytes })
     }
 
     fn byte(&mut self) -> Option<u8> {
@@ -222,20 +222,20 @@ mod tests {
 
     #[test]
     fn huffman_codes_are_decoded() {
-        assert_eq!(decoded(&EXAMPLE).unwrap(), b"www.example.com");
+        assert_eq!(huffman_decode(&EXAMPLE).unwrap(), b"www.example.com");
         // RFC 7541 C.6.1.
         let date = "d07abe941054d444a8200595040b8166e082a62d1bff";
         let date: Vec<u8> = (0..date.len() / 2)
             .map(|at| u8::from_str_radix(&date[at * 2..at * 2 + 2], 16).unwrap())
             .collect();
-        assert_eq!(decoded(&date).unwrap(), b"Mon, 21 Oct 2013 20:13:21 GMT");
-        assert_eq!(decoded(&[]).unwrap(), b"");
+        assert_eq!(huffman_decode(&date).unwrap(), b"Mon, 21 Oct 2013 20:13:21 GMT");
+        assert_eq!(huffman_decode(&[]).unwrap(), b"");
         // Padding that is not all ones; a whole byte of padding; an incomplete code.
         for bad in [&[0x00][..], &[0xff], &[0xff, 0xff, 0xff, 0xff, 0xff]] {
-            assert_eq!(decoded(bad), None, "{bad:?}");
+            assert_eq!(huffman_decode(bad), None, "{bad:?}");
         }
         for letters in 1..40 {
-            assert_eq!(decoded(&coded(letters)).unwrap(), vec![LETTER; letters]);
+            assert_eq!(huffman_decode(&huffman_filler(letters)).unwrap(), vec![LETTER; letters]);
         }
     }
 

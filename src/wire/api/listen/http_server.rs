@@ -16,23 +16,23 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::api::grpc::counted_body::count;
-use crate::api::grpc::lingering::Lingering;
+use crate::api::grpc::lingering::LingeringBody;
 use crate::api::grpc::response::Body;
-use crate::api::http::guard::Secured;
+use crate::api::http::guard::TlsRequestMarker;
 use crate::api::listen::connection::{self, filtered, protocol, settings};
-use crate::api::listen::half_close::Responses;
+use crate::api::listen::half_close::ResponseState;
 use crate::api::listen::handshake::identify;
 use crate::api::listen::limit::ConnectionLimit;
-use crate::api::listen::listener::{Accepted, Listener, ListenerConfig};
+use crate::api::listen::listener::{AcceptedStream, Listener, ListenerConfig};
 use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::unsent::UnsentBytes;
 use crate::api::options::Options;
 use crate::net::http2::Role;
 use kat_core::tasks::boxed;
 
 /// The maximum HTTP/2 streams per connection for gRPC calls; each of a client's watchers may have a
 /// stream.
-const CALLS_MAX: u32 = 4096;
+const CALL_STREAMS_MAX: u32 = 4096;
 
 /// Serves plain HTTP endpoints, such as metrics and health, on a listener until one second after
 /// `stop`.
@@ -42,18 +42,18 @@ pub fn serve_pages(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        serve(listener, routes, stop, &ConnectionLimit::of_pages(), Role::Pages).await;
+        serve(listener, routes, stop, &ConnectionLimit::for_http(), Role::Pages).await;
     })
 }
 
 /// Serves routes for gRPC calls on a listener until `stop`. Its connections have no idle timeout.
 pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
-    serve(listener, routes, stop, &ConnectionLimit::of_clients(), Role::Calls).await;
+    serve(listener, routes, stop, &ConnectionLimit::for_clients(), Role::Calls).await;
 }
 
 /// The per-connection state: the counter of unsent response bytes, and the usage tracker.
-struct Held {
-    unsent: Arc<Unsent>,
+struct ConnectionState {
+    unsent: Arc<UnsentBytes>,
     usage: Arc<Usage>,
 }
 
@@ -67,8 +67,8 @@ async fn serve(
     let config = listener.config.clone();
     let (total, unused) = (Arc::default(), Unused::new(role));
     let spawn = |connections: &TaskTracker, accepted, slot, stop| {
-        let unsent = Unsent::new(Arc::clone(&total));
-        let held = Held { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
+        let unsent = UnsentBytes::new(Arc::clone(&total));
+        let held = ConnectionState { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
         let serving = serve_connection(routes.clone(), accepted, config.clone(), stop, role, held);
         connections.spawn(boxed(async move {
             serving.await;
@@ -82,11 +82,11 @@ async fn serve(
 /// Serves routes on one connection.
 async fn serve_connection(
     routes: axum::Router,
-    accepted: Accepted,
+    accepted: AcceptedStream,
     config: ListenerConfig,
     stop: CancellationToken,
     role: Role,
-    Held { unsent, usage }: Held,
+    ConnectionState { unsent, usage }: ConnectionState,
 ) {
     let identified = tokio::select! {
         identified = identify(accepted, &config, &usage) => identified,
@@ -97,25 +97,25 @@ async fn serve_connection(
     // A connection without requests is closed: there are few slots, and probes need one.
     let (received, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let (has_request, asked) = (Arc::clone(&received), Arc::clone(&requests));
-    let (counted, responses) = (Arc::clone(&usage), Responses::default());
+    let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
     let io = responses.connection(io);
     let service = service_fn(move |request: http::Request<Incoming>| {
-        let mut request = Lingering::wrap(request);
+        let mut request = LingeringBody::wrap(request);
         let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
         if client.is_secured {
-            request.extensions_mut().insert(Secured);
+            request.extensions_mut().insert(TlsRequestMarker);
         }
         let (routes, unsent) = (routes.clone(), Arc::clone(&unsent));
         async move {
-            unsent.has_room().await;
+            unsent.await_room().await;
             let Ok(response) = routes.oneshot(request).await;
             let body = |page| Body::Other(tonic::body::Body::new(Holding::new(page, open)));
             Ok::<_, Infallible>(due.with(count(&unsent, response.map(body))))
         }
     });
-    let http2 = settings(role, &Options { streams_max: CALLS_MAX, ..Options::default() });
+    let http2 = settings(role, &Options { streams_max: CALL_STREAMS_MAX, ..Options::default() });
     let protocol = protocol(TokioExecutor::new(), &http2);
     let connection = protocol.serve_connection(filtered(io, http2.streams_max), service);
     let close = auto::Connection::graceful_shutdown;

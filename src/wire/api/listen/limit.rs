@@ -13,13 +13,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The number of file descriptors that no client connection may use; etcd reserves as many. A
 /// further eighth of the limit is for the tables of the storage engines (`engine/rocks.rs`), probes
 /// and other members.
-const RESERVED: u64 = 150;
+const RESERVED_DESCRIPTORS: u64 = 150;
 
 /// The fewest connections with which a member can work.
 const CONNECTIONS_MIN: u64 = 8;
 
 /// The lowest connection limit of a peer listener.
-const MEMBERS_MIN: u64 = 64;
+const PEER_CONNECTIONS_MIN: u64 = 64;
 
 /// A limit on the number of open connections.
 #[derive(Debug)]
@@ -37,22 +37,22 @@ pub(crate) struct ConnectionSlot {
 
 impl ConnectionLimit {
     /// The limit for all clients together.
-    pub(crate) fn of_clients() -> ConnectionLimit {
+    pub(crate) fn for_clients() -> ConnectionLimit {
         let limit = limit();
-        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED))
+        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED_DESCRIPTORS))
     }
 
     /// The limit for a listener that serves only HTTP. Its connections use reserved file
     /// descriptors, so that probes are served even when clients have reached their limit.
-    pub(crate) fn of_pages() -> ConnectionLimit {
+    pub(crate) fn for_http() -> ConnectionLimit {
         // Their requests take memory too, and the system may allow millions of files.
         ConnectionLimit::new((limit() / 64).min(1024))
     }
 
     /// The limit for peer listeners, which also use reserved file descriptors. Each peer has five
     /// connections, and more while it forwards calls of its clients.
-    pub(crate) fn of_members() -> ConnectionLimit {
-        ConnectionLimit::new((limit() / 32).max(MEMBERS_MIN))
+    pub(crate) fn for_peers() -> ConnectionLimit {
+        ConnectionLimit::new((limit() / 32).max(PEER_CONNECTIONS_MIN))
     }
 
     /// Returns how many further connections may be open.

@@ -22,7 +22,7 @@ use kat_proto::paths::unless_missing;
 /// The listen backlog, if the kernel allows as many connections. The kernel drops further ones, and
 /// their clients retry after a second or more. When a member restarts, all its clients connect at
 /// once.
-const WAITING_MAX: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 
 /// How long to wait after an error of `accept`, doubled with each further error. Usually
 /// the process or the machine has no file descriptors left, so connections must close
@@ -69,14 +69,14 @@ pub enum Protocols {
 #[derive(Debug)]
 enum Socket {
     Tcp(TcpListener),
-    Unix(UnixListener, Arc<OwnFile>),
+    Unix(UnixListener, Arc<SocketFile>),
 }
 
 /// The file of a Unix socket, removed together with its listener.
 #[derive(Debug)]
-struct OwnFile(PathBuf);
+struct SocketFile(PathBuf);
 
-impl Drop for OwnFile {
+impl Drop for SocketFile {
     fn drop(&mut self) {
         // An operator may have removed it already.
         fs::remove_file(&self.0).ok();
@@ -85,7 +85,7 @@ impl Drop for OwnFile {
 
 /// An accepted connection.
 #[derive(Debug)]
-pub(crate) enum Accepted {
+pub(crate) enum AcceptedStream {
     /// A TCP connection.
     Tcp(TcpStream),
     /// A Unix socket connection.
@@ -101,7 +101,7 @@ impl Default for ListenerConfig {
 impl From<TcpListener> for Listener {
     fn from(listener: TcpListener) -> Listener {
         // The socket is already listening; this only enlarges its backlog.
-        rustix::net::listen(&listener, WAITING_MAX).ok();
+        rustix::net::listen(&listener, LISTEN_BACKLOG).ok();
         Listener { socket: Socket::Tcp(listener), config: ListenerConfig::default() }
     }
 }
@@ -113,7 +113,7 @@ impl Listener {
     /// The file cannot be created.
     pub fn unix(path: &Path) -> io::Result<Listener> {
         unless_missing(fs::remove_file(path))?;
-        let socket = Socket::Unix(UnixListener::bind(path)?, OwnFile(path.to_owned()).into());
+        let socket = Socket::Unix(UnixListener::bind(path)?, SocketFile(path.to_owned()).into());
         Ok(Listener { socket, config: ListenerConfig::default() })
     }
 
@@ -178,7 +178,7 @@ impl Listener {
     }
 
     /// Accepts the next connection.
-    pub(crate) async fn accept(&self) -> io::Result<Accepted> {
+    pub(crate) async fn accept(&self) -> io::Result<AcceptedStream> {
         match &self.socket {
             Socket::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
@@ -191,9 +191,9 @@ impl Listener {
                     // in flight are not limited by this. Not every kernel has the option.
                     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10).ok();
                 }
-                Ok(Accepted::Tcp(stream))
+                Ok(AcceptedStream::Tcp(stream))
             }
-            Socket::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0)),
+            Socket::Unix(listener, _) => Ok(AcceptedStream::Unix(listener.accept().await?.0)),
         }
     }
 
@@ -203,7 +203,12 @@ impl Listener {
         self,
         stop: CancellationToken,
         acquire: impl Fn() -> F,
-        spawn: impl Fn(&TaskTracker, Accepted, ConnectionSlot, CancellationToken) -> io::Result<()>,
+        spawn: impl Fn(
+            &TaskTracker,
+            AcceptedStream,
+            ConnectionSlot,
+            CancellationToken,
+        ) -> io::Result<()>,
     ) {
         let connections = TaskTracker::new();
         let mut pause = ACCEPT_PAUSE;
@@ -252,29 +257,29 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     [ConnectionAborted, ConnectionReset, InvalidInput, NotConnected].contains(&error.kind())
 }
 
-impl Accepted {
+impl AcceptedStream {
     /// Moves a connection to another runtime: the returned function must be called there,
     /// because a stream is woken by the runtime in which it was created.
-    pub(crate) fn detach(self) -> io::Result<impl FnOnce() -> io::Result<Accepted> + Send> {
+    pub(crate) fn detach(self) -> io::Result<impl FnOnce() -> io::Result<AcceptedStream> + Send> {
         enum Detached {
             Tcp(std::net::TcpStream),
             Unix(std::os::unix::net::UnixStream),
         }
         let detached = match self {
-            Accepted::Tcp(stream) => Detached::Tcp(stream.into_std()?),
-            Accepted::Unix(stream) => Detached::Unix(stream.into_std()?),
+            AcceptedStream::Tcp(stream) => Detached::Tcp(stream.into_std()?),
+            AcceptedStream::Unix(stream) => Detached::Unix(stream.into_std()?),
         };
         Ok(move || match detached {
-            Detached::Tcp(stream) => TcpStream::from_std(stream).map(Accepted::Tcp),
-            Detached::Unix(stream) => UnixStream::from_std(stream).map(Accepted::Unix),
+            Detached::Tcp(stream) => TcpStream::from_std(stream).map(AcceptedStream::Tcp),
+            Detached::Unix(stream) => UnixStream::from_std(stream).map(AcceptedStream::Unix),
         })
     }
 
     /// Sets `TCP_USER_TIMEOUT`: the kernel closes the connection if the other end acknowledges no
     /// sent data, or reads nothing, for `patience`.
-    pub(crate) fn expect_acknowledgements(&self, patience: Duration) {
+    pub(crate) fn set_user_timeout(&self, patience: Duration) {
         let milliseconds = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
-        if let Accepted::Tcp(stream) = self {
+        if let AcceptedStream::Tcp(stream) = self {
             sockopt::set_tcp_user_timeout(stream, milliseconds).ok();
         }
     }
@@ -283,11 +288,11 @@ impl Accepted {
     /// even on a dual-stack listener.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         match self {
-            Accepted::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {
+            AcceptedStream::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {
                 address.set_ip(address.ip().to_canonical());
                 address
             }),
-            Accepted::Unix(_) => None,
+            AcceptedStream::Unix(_) => None,
         }
     }
 
@@ -305,8 +310,8 @@ impl Accepted {
     pub(crate) async fn first_byte(&self) -> io::Result<Option<u8>> {
         let mut byte = [0];
         let count = match self {
-            Accepted::Tcp(stream) => stream.peek(&mut byte).await?,
-            Accepted::Unix(stream) => {
+            AcceptedStream::Tcp(stream) => stream.peek(&mut byte).await?,
+            AcceptedStream::Unix(stream) => {
                 let peek = || {
                     let flags = rustix::net::RecvFlags::PEEK;
                     Ok(rustix::net::recv(stream, &mut byte, flags)?.0)
@@ -320,8 +325,8 @@ impl Accepted {
     /// Boxes the TCP or Unix stream.
     pub(crate) fn into_any(self) -> Box<dyn AnyIo> {
         match self {
-            Accepted::Tcp(stream) => Box::new(stream),
-            Accepted::Unix(stream) => Box::new(stream),
+            AcceptedStream::Tcp(stream) => Box::new(stream),
+            AcceptedStream::Unix(stream) => Box::new(stream),
         }
     }
 }
@@ -356,7 +361,7 @@ mod tests {
         let listener = Listener::from(TcpListener::bind("127.0.0.1:0").await.unwrap());
         let client = TcpStream::connect(listener.place());
         let (_client, accepted) = tokio::join!(client, listener.accept());
-        let Ok(Accepted::Tcp(stream)) = accepted else { panic!("not a TCP connection") };
+        let Ok(AcceptedStream::Tcp(stream)) = accepted else { panic!("not a TCP connection") };
         assert!(sockopt::socket_keepalive(&stream).unwrap());
         let idle = sockopt::tcp_keepidle(&stream).unwrap();
         let interval = sockopt::tcp_keepintvl(&stream).unwrap();

@@ -19,27 +19,27 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::api::client::ClientInfo;
-use crate::api::http::guard::Secured;
+use crate::api::http::guard::TlsRequestMarker;
 use crate::api::listen::connection::{self, protocol, settings};
-use crate::api::listen::half_close::Responses;
+use crate::api::listen::half_close::ResponseState;
 use crate::api::listen::handshake::identify;
 use crate::api::listen::limit::ConnectionLimit;
-use crate::api::listen::listener::{Accepted, Listener};
+use crate::api::listen::listener::{AcceptedStream, Listener};
 use crate::api::listen::resets::ResetGuard;
 use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
 use crate::net::filter::Filtered;
 use crate::net::http2::Role;
 use crate::net::io::AnyIo;
-use crate::net::tls::Revoked;
+use crate::net::tls::RevokedCertificate;
 use kat_core::tasks::boxed;
 
 /// How long a peer connection may be idle. Members reuse their connections within three seconds.
-const UNUSED_MAX: Duration = Duration::from_secs(10);
+const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a peer may leave sent data unacknowledged, or read nothing, before its connection is
 /// closed; etcd's value.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a peer listener until one second after `stop`. Connections run on `runtime`.
 pub(crate) async fn serve_peers(
@@ -48,11 +48,11 @@ pub(crate) async fn serve_peers(
     runtime: &Handle,
     stop: CancellationToken,
 ) {
-    serve_some(listener, routes, runtime, &ConnectionLimit::of_members(), stop).await;
+    serve_with_limit(listener, routes, runtime, &ConnectionLimit::for_peers(), stop).await;
 }
 
 /// Like `serve_peers`, with the given limit on open connections.
-async fn serve_some(
+async fn serve_with_limit(
     listener: Listener,
     routes: axum::Router,
     runtime: &Handle,
@@ -60,32 +60,33 @@ async fn serve_some(
     stop: CancellationToken,
 ) {
     let (config, unused) = (listener.config.clone(), Unused::new(Role::Pages));
-    let spawn = |connections: &TaskTracker, accepted: Accepted, slot, stop: CancellationToken| {
-        accepted.expect_acknowledgements(UNACKNOWLEDGED_MAX);
-        let attach = accepted.detach()?;
-        let accepted = {
-            // `runtime` wakes the connection from now on, during the handshake too.
-            let _entered = runtime.enter();
-            attach()?
+    let spawn =
+        |connections: &TaskTracker, accepted: AcceptedStream, slot, stop: CancellationToken| {
+            accepted.set_user_timeout(UNACKNOWLEDGED_TIMEOUT);
+            let attach = accepted.detach()?;
+            let accepted = {
+                // `runtime` wakes the connection from now on, during the handshake too.
+                let _entered = runtime.enter();
+                attach()?
+            };
+            let (routes, config, usage) =
+                (routes.clone(), config.clone(), Usage::new(&unused, CancellationToken::new()));
+            let (runtime, served) = (runtime.clone(), connections.clone());
+            connections.spawn(boxed(async move {
+                let identified = tokio::select! {
+                    identified = identify(accepted, &config, &usage) => identified,
+                    () = usage.ended(PEER_IDLE_TIMEOUT) => None,
+                    () = stop.cancelled() => None,
+                };
+                let Some(identified) = identified else { return };
+                let serving = async move {
+                    serve_connection(routes, identified, usage, stop).await;
+                    drop(slot);
+                };
+                served.spawn_on(boxed(serving), &runtime);
+            }));
+            Ok(())
         };
-        let (routes, config, usage) =
-            (routes.clone(), config.clone(), Usage::new(&unused, CancellationToken::new()));
-        let (runtime, served) = (runtime.clone(), connections.clone());
-        connections.spawn(boxed(async move {
-            let identified = tokio::select! {
-                identified = identify(accepted, &config, &usage) => identified,
-                () = usage.ended(UNUSED_MAX) => None,
-                () = stop.cancelled() => None,
-            };
-            let Some(identified) = identified else { return };
-            let serving = async move {
-                serve_connection(routes, identified, usage, stop).await;
-                drop(slot);
-            };
-            served.spawn_on(boxed(serving), &runtime);
-        }));
-        Ok(())
-    };
     listener.accept_all(stop, || unused.acquire(limit), spawn).await;
 }
 
@@ -95,15 +96,15 @@ async fn serve_connection(
     usage: Arc<Usage>,
     stop: CancellationToken,
 ) {
-    let (counted, responses) = (Arc::clone(&usage), Responses::default());
+    let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
     let io = responses.connection(io);
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
         if client.is_secured {
-            request.extensions_mut().insert(Secured);
+            request.extensions_mut().insert(TlsRequestMarker);
         }
         if client.is_revoked {
-            request.extensions_mut().insert(Revoked);
+            request.extensions_mut().insert(RevokedCertificate);
         }
         let response = routes.clone().oneshot(request);
         async move {
@@ -121,7 +122,7 @@ async fn serve_connection(
     let received = AtomicU64::new(u64::MAX);
     tokio::select! {
         () = connection::run(connection, close, &received, &stop) => {}
-        () = usage.ended(UNUSED_MAX) => {}
+        () = usage.ended(PEER_IDLE_TIMEOUT) => {}
     }
 }
 
@@ -169,7 +170,7 @@ mod tests {
         let serving = tokio::spawn(async move {
             let limit = ConnectionLimit::new(8);
             let listener = Listener::from(listener);
-            serve_some(listener, routes, &Handle::current(), &limit, until).await;
+            serve_with_limit(listener, routes, &Handle::current(), &limit, until).await;
         });
         let work = async {
             let mut member = ask(&address).await;

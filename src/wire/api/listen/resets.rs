@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
+use crate::api::listen::authority::{FRAME_HEADER_BYTES, PREFACE};
 use crate::api::listen::frames::{DATA, END_STREAM, length};
 use crate::net::filter::Filter;
 use kat_core::budget;
@@ -44,10 +44,10 @@ const STREAM_BITS: u32 = u32::MAX >> 1;
 const BATCH_FRAMES: usize = 256;
 
 /// How long h2 remembers a reset stream.
-const REMEMBERED: Duration = Duration::from_secs(5);
+const RESET_RETENTION: Duration = Duration::from_secs(5);
 
-/// The resets within `REMEMBERED` that a connection may cause without a share of the common budget,
-/// if there is no memory limit. A share up to this size counts as small.
+/// The resets within `RESET_RETENTION` that a connection may cause without a share of the common
+/// budget, if there is no memory limit. A share up to this size counts as small.
 const FREE_RESETS: usize = 1024;
 
 /// The resets that need no share under a memory limit. With one more batch, and across two time
@@ -110,7 +110,7 @@ struct Resets {
 /// Finds the frame headers in the bytes of one direction.
 #[derive(Default)]
 struct Scanner {
-    head: [u8; HEAD_BYTES],
+    head: [u8; FRAME_HEADER_BYTES],
     head_bytes: usize,
     /// Bytes until the next header.
     left: usize,
@@ -120,10 +120,10 @@ impl Scanner {
     /// Consumes bytes up to the end of the next header, and returns its type, flags and stream.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
         self.skip_payload(bytes);
-        let count = (HEAD_BYTES - self.head_bytes).min(bytes.len());
+        let count = (FRAME_HEADER_BYTES - self.head_bytes).min(bytes.len());
         self.head[self.head_bytes..][..count].copy_from_slice(&bytes[..count]);
         (*bytes, self.head_bytes) = (&bytes[count..], self.head_bytes + count);
-        if self.head_bytes < HEAD_BYTES {
+        if self.head_bytes < FRAME_HEADER_BYTES {
             return None;
         }
         (self.left, self.head_bytes) = (length(&self.head), 0);
@@ -151,7 +151,7 @@ impl Resets {
 
     /// Counts a reset, and returns whether the connection has memory for it.
     fn add(&mut self, remembered_max: usize) -> bool {
-        if REMEMBERED <= self.since.elapsed() {
+        if RESET_RETENTION <= self.since.elapsed() {
             (self.count, self.since) = (0, Instant::now());
         }
         self.count += 1;
@@ -281,7 +281,7 @@ impl Filter for ResetGuard {
             }
             // h2 remembers twice as many streams as may be open.
             if kind == RST_STREAM && !self.resets.add(2 * self.streams_max) {
-                let end = self.resets.since + REMEMBERED;
+                let end = self.resets.since + RESET_RETENTION;
                 self.pause.get_or_insert_with(|| Box::pin(sleep_until(end)));
             }
         }
@@ -361,7 +361,7 @@ mod tests {
         }
         assert_eq!(received, sent);
         guard.on_sent(&frame(RST_STREAM, 0, 1).repeat(100));
-        assert_eq!(guard.pause.unwrap().deadline(), guard.resets.since + REMEMBERED);
+        assert_eq!(guard.pause.unwrap().deadline(), guard.resets.since + RESET_RETENTION);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::listen::listener::Accepted;
+use crate::api::listen::listener::AcceptedStream;
 use kat_core::replica::Meter;
 use kat_core::tasks::boxed;
 
@@ -77,8 +77,8 @@ impl Workers {
     pub(crate) fn spawn<F>(
         &self,
         connections: &TaskTracker,
-        accepted: Accepted,
-        serve: impl FnOnce(Accepted) -> F + Send + 'static,
+        accepted: AcceptedStream,
+        serve: impl FnOnce(AcceptedStream) -> F + Send + 'static,
     ) -> io::Result<()>
     where
         F: Future<Output = ()> + Send + 'static,

@@ -1,4 +1,4 @@
-//! [`SlowLines`]: limits the warnings about slow calls.
+//! [`SlowCallLogLimiter`]: limits the warnings about slow calls.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ const LINES_MAX: u32 = 20;
 
 /// Rate-limits the warnings about slow calls, by counting those of the current second.
 #[derive(Default)]
-pub(crate) struct SlowLines(Mutex<Second>);
+pub(crate) struct SlowCallLogLimiter(Mutex<Second>);
 
 #[derive(Default)]
 struct Second {
@@ -19,7 +19,7 @@ struct Second {
     unlogged: u64,
 }
 
-impl SlowLines {
+impl SlowCallLogLimiter {
     /// Returns `None` if this warning must be suppressed. Otherwise returns how many warnings were
     /// suppressed since the last logged one.
     pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_slow_calls_is_counted_and_not_logged() {
-        let (lines, now) = (SlowLines::default(), Instant::now());
+        let (lines, now) = (SlowCallLogLimiter::default(), Instant::now());
         assert_eq!((0..1000).filter_map(|_| lines.admit(now)).count(), 20);
         assert_eq!(lines.admit(now + Duration::from_secs(1)), Some(980));
     }

@@ -1,8 +1,8 @@
-//! [`Subject`]: the operation and the keys under which a call is counted.
+//! [`CallSubject`]: the operation and the keys under which a call is counted.
 
 use bytes::Bytes;
 
-use kat_core::store::{Heaviest, group_of};
+use kat_core::store::{CostliestOp, group_of};
 use kat_proto::etcdserverpb as pb;
 
 /// Keys in the load statistics are truncated to this many bytes.
@@ -11,7 +11,7 @@ pub(super) const KEY_BYTES_MAX: usize = 256;
 /// The operation name under which watchers are counted.
 pub(crate) const WATCH: &str = "watch";
 /// The names of the operations that may store values.
-pub(super) const STORES: [&str; 2] = ["put", "txn"];
+pub(super) const STORING_OPS: [&str; 2] = ["put", "txn"];
 
 /// The keys that a call accesses: one key, or all keys with a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,42 +56,42 @@ impl Target {
 
 /// The operation name and the keys, if any, under which the load statistics count a call.
 #[derive(Clone, Debug)]
-pub(crate) struct Subject {
+pub(crate) struct CallSubject {
     pub(super) op: &'static str,
     pub(super) target: Option<Target>,
 }
 
-impl Subject {
+impl CallSubject {
     /// Returns the subject of a call that names no key.
-    pub(crate) fn named(op: &'static str) -> Subject {
-        Subject { op, target: None }
+    pub(crate) fn named(op: &'static str) -> CallSubject {
+        CallSubject { op, target: None }
     }
 
     /// Returns the subject of an operation on the etcd range from `key` to `end`.
-    pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> Subject {
-        Subject { op, target: Some(Target::range(key, end)) }
+    pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> CallSubject {
+        CallSubject { op, target: Some(Target::range(key, end)) }
     }
 
     /// Returns the subject of a lock or election call, whose keys are under the prefix `name/`.
-    pub(crate) fn queue(op: &'static str, name: &[u8]) -> Subject {
+    pub(crate) fn queue(op: &'static str, name: &[u8]) -> CallSubject {
         let name = &name[..name.len().min(KEY_BYTES_MAX - 1)];
         let target = Target { key: [name, &b"/"[..]].concat().into(), is_prefix: true };
-        Subject { op, target: Some(target) }
+        CallSubject { op, target: Some(target) }
     }
 
     /// Returns the subject of a Range request, whose operation is `get`, `count` or `list`.
-    pub(crate) fn range(range: &pb::RangeRequest) -> Subject {
+    pub(crate) fn range(range: &pb::RangeRequest) -> CallSubject {
         let op = match (range.range_end.is_empty(), range.count_only) {
             (true, _) => "get",
             (false, true) => "count",
             (false, false) => "list",
         };
-        Subject::new(op, &range.key, &range.range_end)
+        CallSubject::new(op, &range.key, &range.range_end)
     }
 
     /// Returns the subject of a txn branch, which is counted as its costliest compare or operation.
-    pub(crate) fn branch(part: Option<Heaviest<'_>>) -> Subject {
-        part.map_or(Subject::named("txn"), |part| Subject::new(part.op, part.key, part.end))
+    pub(crate) fn branch(part: Option<CostliestOp<'_>>) -> CallSubject {
+        part.map_or(CallSubject::named("txn"), |part| CallSubject::new(part.op, part.key, part.end))
     }
 }
 

@@ -1,8 +1,9 @@
 //! [`Tables`]: the load of a period by client and prefix, by key and by watch, in bounded memory.
 //!
-//! A table counts exactly up to `KEPT` entries. After that a call adds an entry only with a
-//! probability proportional to its CPU time (work), and existing entries keep counting ("sample and
-//! hold"). So a heavy client or key gets an entry at once, and a million light ones cost little.
+//! A table counts exactly up to `KEPT_ENTRIES_MAX` entries. After that a call adds an entry only
+//! with a probability proportional to its CPU time (work), and existing entries keep counting
+//! ("sample and hold"). So a heavy client or key gets an entry at once, and a million light ones
+//! cost little.
 //!
 //! A call that gets no entry for its pair of client and prefix counts for each of the two alone.
 //! So a client with a million prefixes is found, and so is a prefix with a million clients.
@@ -14,12 +15,12 @@ use ahash::AHashMap;
 use super::counts::{Client, Counts};
 
 /// The number of entries that a table adds without sampling, and keeps when it is pruned.
-pub(super) const KEPT: usize = 256;
+pub(super) const KEPT_ENTRIES_MAX: usize = 256;
 /// The number of entries at which a thread's tables are merged into the member's tables.
-const FULL: usize = 2 * KEPT;
+const SHARD_ENTRIES_MAX: usize = 2 * KEPT_ENTRIES_MAX;
 /// A call with this much CPU time, in nanoseconds, always gets an entry. A get uses a hundredth of
 /// it.
-const CERTAIN_WORK: u64 = 1 << 21;
+const ALWAYS_SAMPLED_NANOS: u64 = 1 << 21;
 
 /// One call, or one response of a stream, as the input to the load tables.
 pub(super) struct Record<'a> {
@@ -115,13 +116,15 @@ pub(super) struct Table {
 
 impl Table {
     /// Counts a record under an id and a key; returns false if it gets no entry.
-    fn count(&mut self, id: u64, key: Option<&[u8]>, call: &mut Counting<'_>) -> bool {
-        let Counting { record, hashes, .. } = *call;
+    fn count(&mut self, id: u64, key: Option<&[u8]>, call: &mut CountContext<'_>) -> bool {
+        let CountContext { record, hashes, .. } = *call;
         if let Some(at) = self.places.get(&id) {
             self.entries[*at].count(record, hashes);
             return true;
         }
-        if self.entries.len() >= KEPT && call.dice.roll() % CERTAIN_WORK >= record.counts.work {
+        if self.entries.len() >= KEPT_ENTRIES_MAX
+            && call.dice.roll() % ALWAYS_SAMPLED_NANOS >= record.counts.work
+        {
             self.is_lossy = true;
             return false;
         }
@@ -158,13 +161,15 @@ impl Table {
         other.entries.into_iter().for_each(|entry| self.add(entry));
     }
 
-    /// Keeps the `KEPT` entries with the most CPU time, and returns the removed entries.
+    /// Keeps the `KEPT_ENTRIES_MAX` entries with the most CPU time, and returns the removed
+    /// entries.
     fn prune(&mut self) -> Vec<Entry> {
-        if self.entries.len() <= KEPT {
+        if self.entries.len() <= KEPT_ENTRIES_MAX {
             return Vec::new();
         }
-        self.entries.select_nth_unstable_by_key(KEPT, |entry| Reverse(entry.counts.work));
-        let light = self.entries.split_off(KEPT);
+        self.entries
+            .select_nth_unstable_by_key(KEPT_ENTRIES_MAX, |entry| Reverse(entry.counts.work));
+        let light = self.entries.split_off(KEPT_ENTRIES_MAX);
         self.entries.shrink_to_fit();
         self.places = self.entries.iter().enumerate().map(|(at, entry)| (entry.id, at)).collect();
         self.is_lossy = true;
@@ -173,17 +178,17 @@ impl Table {
 }
 
 /// A record with its hashes and the random generator, as they are passed to each table.
-struct Counting<'a> {
+struct CountContext<'a> {
     record: &'a Record<'a>,
     hashes: Hashes,
-    dice: &'a mut Dice,
+    dice: &'a mut SamplingRng,
 }
 
 /// Random numbers for sampling, from a linear congruential generator with Knuth's constants.
 #[derive(Default)]
-pub(super) struct Dice(u64);
+pub(super) struct SamplingRng(u64);
 
-impl Dice {
+impl SamplingRng {
     fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005);
         self.0 = self.0.wrapping_add(1_442_695_040_888_963_407);
@@ -210,8 +215,8 @@ pub(super) struct Tables {
 
 impl Tables {
     /// Counts a record.
-    pub(super) fn count(&mut self, record: &Record<'_>, hashes: Hashes, dice: &mut Dice) {
-        let call = &mut Counting { record, hashes, dice };
+    pub(super) fn count(&mut self, record: &Record<'_>, hashes: Hashes, dice: &mut SamplingRng) {
+        let call = &mut CountContext { record, hashes, dice };
         self.work = self.work.saturating_add(record.counts.work);
         if !self.pairs.count(hashes.client ^ hashes.group, record.group, call) {
             self.clients.count(client_id(hashes, record.op), None, call);
@@ -226,7 +231,7 @@ impl Tables {
 
     /// Whether a table has as many entries as a thread may keep.
     pub(super) fn is_full(&self) -> bool {
-        self.all().iter().any(|table| table.entries.len() >= FULL)
+        self.all().iter().any(|table| table.entries.len() >= SHARD_ENTRIES_MAX)
     }
 
     /// Adds the counts of another thread or period; `prune` must follow.
@@ -239,7 +244,7 @@ impl Tables {
         self.work = self.work.saturating_add(other.work);
     }
 
-    /// Keeps `KEPT` entries in each table.
+    /// Keeps `KEPT_ENTRIES_MAX` entries in each table.
     pub(super) fn prune(&mut self) {
         for pair in self.pairs.prune() {
             let id = client_id(pair.hashes, pair.op);

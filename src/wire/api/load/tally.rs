@@ -1,5 +1,5 @@
-//! [`Tally`]: records one call in the [`Load`] statistics; [`SharedTally`] for a call that tonic
-//! serves.
+//! [`CallTally`]: records one call in the [`Load`] statistics; [`SharedTally`] for a call that
+//! tonic serves.
 //!
 //! A tally is counted at the latest when it is dropped. So a call also counts if its client has
 //! cancelled it or its deadline has passed, as many do on an overloaded member. Each record is
@@ -14,29 +14,29 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::counts::{Address, Client, Counts};
-use super::subject::{Subject, Target};
+use super::subject::{CallSubject, Target};
 use super::tables::Record;
 use super::window::{self, Load};
-use crate::api::client::{ClientInfo, Source, VerifiedUser};
+use crate::api::client::{ClientInfo, ClientKind, VerifiedUser};
 use kat_core::replica::Meter;
 
 /// Client names in the load statistics are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// The CPU time, in nanoseconds, that a response is charged in advance, because it is sent after it
-/// is counted. Every `AHEAD_BYTES` bytes add a nanosecond. The advance is deducted from the
-/// connection's next measured time.
-const AHEAD: u64 = 1000;
-const AHEAD_BYTES: u64 = 4;
+/// is counted. Every `PREPAID_BYTES_PER_NANO` bytes add a nanosecond. The advance is deducted from
+/// the connection's next measured time.
+const PREPAID_NANOS: u64 = 1000;
+const PREPAID_BYTES_PER_NANO: u64 = 4;
 /// The CPU time, in nanoseconds, of accepting and closing a connection, which no call measures.
-const CONNECTION: u64 = 100_000;
+const CONNECTION_COST_NANOS: u64 = 100_000;
 /// The threshold, in nanoseconds, from which an open stream's CPU time is recorded without a
-/// response. `CONNECTION_REST_MIN` is the threshold for a connection.
-const STREAM_REST_MIN: u64 = 200_000;
-const CONNECTION_REST_MIN: u64 = 20_000_000;
+/// response. `CONNECTION_UNCHARGED_NANOS_MIN` is the threshold for a connection.
+const STREAM_UNCHARGED_NANOS_MIN: u64 = 200_000;
+const CONNECTION_UNCHARGED_NANOS_MIN: u64 = 20_000_000;
 
 /// The load accounting that the calls of one connection share: the client's identity and CPU meter.
-pub(crate) struct Account {
+pub(crate) struct ConnectionAccount {
     load: Arc<Load>,
     meter: Meter,
     paid_ahead: AtomicU64,
@@ -45,26 +45,26 @@ pub(crate) struct Account {
     port: u16,
 }
 
-impl Account {
+impl ConnectionAccount {
     /// Creates the account of the connection that the current task's CPU meter measures.
-    pub(crate) fn new(load: Arc<Load>, info: &ClientInfo) -> Account {
+    pub(crate) fn new(load: Arc<Load>, info: &ClientInfo) -> ConnectionAccount {
         let address = match (info.source, info.remote) {
-            (Source::Agent, _) => Address::InProcess,
+            (ClientKind::Agent, _) => Address::InProcess,
             (_, Some(remote)) => Address::Ip(remote.ip()),
             (_, None) => Address::Unix,
         };
         let client = Client { name: info.common_name.as_ref().and_then(name), address };
         let port = info.remote.map_or(0, |remote| remote.port());
         let meter = Meter::current();
-        meter.add(CONNECTION, 0);
-        Account { load, meter, paid_ahead: 0.into(), client, port }
+        meter.add(CONNECTION_COST_NANOS, 0);
+        ConnectionAccount { load, meter, paid_ahead: 0.into(), client, port }
     }
 
     /// Records the CPU time that no call was charged, such as that of `/metrics` or of cancelled
     /// calls.
-    pub(crate) fn count_rest(&self) {
-        if self.meter.nanos() >= CONNECTION_REST_MIN {
-            let (subject, counts) = (Subject::named("other"), Counts::default());
+    pub(crate) fn count_uncharged(&self) {
+        if self.meter.nanos() >= CONNECTION_UNCHARGED_NANOS_MIN {
+            let (subject, counts) = (CallSubject::named("other"), Counts::default());
             self.record(None, &subject, counts, None, Instant::now());
         }
     }
@@ -72,13 +72,15 @@ impl Account {
     fn record(
         &self,
         user: Option<&Client>,
-        Subject { op, target }: &Subject,
+        CallSubject { op, target }: &CallSubject,
         mut counts: Counts,
         took: Option<Duration>,
         now: Instant,
     ) {
         let ((nanos, keys), paid) = (self.meter.take(now), self.paid_ahead.load(Relaxed));
-        let work = nanos.saturating_sub(paid).max(AHEAD + counts.bytes_out / AHEAD_BYTES);
+        let work = nanos
+            .saturating_sub(paid)
+            .max(PREPAID_NANOS + counts.bytes_out / PREPAID_BYTES_PER_NANO);
         self.paid_ahead.store(paid + work - nanos, Relaxed);
         (counts.work, counts.keys) = (work, keys as u64);
         let record = Record {
@@ -95,9 +97,9 @@ impl Account {
     }
 }
 
-impl Drop for Account {
+impl Drop for ConnectionAccount {
     fn drop(&mut self) {
-        self.count_rest();
+        self.count_uncharged();
     }
 }
 
@@ -111,27 +113,34 @@ fn name(whole: &Arc<str>) -> Option<Arc<str>> {
 }
 
 /// Records one call in the load statistics. The connection's account is borrowed or shared.
-pub(crate) struct Tally<A: Deref<Target = Account>> {
+pub(crate) struct CallTally<A: Deref<Target = ConnectionAccount>> {
     account: A,
     user: Option<VerifiedUser>,
     began: Instant,
     /// The call's duration, set once the call has been counted.
     took: Option<Duration>,
     /// The call's operation and keys.
-    pub(crate) subject: Subject,
+    pub(crate) subject: CallSubject,
     /// The size of the call's request, in bytes.
     pub(crate) bytes_in: usize,
 }
 
-impl<A: Deref<Target = Account>> Tally<A> {
+impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
     /// Creates the tally of a call of `method`. `user` is set if the call has a token.
     pub(crate) fn new(
         account: A,
         user: Option<VerifiedUser>,
         method: &'static str,
         began: Instant,
-    ) -> Tally<A> {
-        Tally { account, user, began, took: None, subject: Subject::named(method), bytes_in: 0 }
+    ) -> CallTally<A> {
+        CallTally {
+            account,
+            user,
+            began,
+            took: None,
+            subject: CallSubject::named(method),
+            bytes_in: 0,
+        }
     }
 
     /// Counts the call with a response of `bytes_out` bytes, unless it has already been counted.
@@ -147,19 +156,19 @@ impl<A: Deref<Target = Account>> Tally<A> {
     }
 
     /// Returns a tally for the rest of a response that is read while it is sent.
-    pub(crate) fn continued(&self, account: Arc<Account>) -> SharedTally {
+    pub(crate) fn continued(&self, account: Arc<ConnectionAccount>) -> SharedTally {
         let (user, subject) = (self.user.clone(), self.subject.clone());
         let (began, took) = (self.began, self.took);
-        SharedTally::new(Tally { account, user, began, took, subject, bytes_in: 0 })
+        SharedTally::new(CallTally { account, user, began, took, subject, bytes_in: 0 })
     }
 
     /// Returns the call's key prefix and client, and the busiest prefix and client, for a slow-call
     /// warning.
-    pub(crate) fn names(&self) -> Names {
+    pub(crate) fn names(&self) -> SlowCallLabels {
         let prefix = self.subject.target.as_ref().map(|target| window::text(target.group()));
         let client = self.user().unwrap_or_else(|| self.account.client.clone()).to_string();
         let busiest = self.account.load.busiest().unwrap_or_default();
-        Names { prefix: prefix.unwrap_or_default(), client, busiest }
+        SlowCallLabels { prefix: prefix.unwrap_or_default(), client, busiest }
     }
 
     /// The client under the name of its user, once its token has been verified.
@@ -168,7 +177,7 @@ impl<A: Deref<Target = Account>> Tally<A> {
         Some(Client { name: Some(name), address: self.account.client.address })
     }
 
-    fn record(&self, subject: &Subject, counts: Counts, took: Option<Duration>, now: Instant) {
+    fn record(&self, subject: &CallSubject, counts: Counts, took: Option<Duration>, now: Instant) {
         self.account.record(self.user().as_ref(), subject, counts, took, now);
     }
 }
@@ -177,28 +186,28 @@ fn call(bytes_in: usize, bytes_out: usize) -> Counts {
     Counts { calls: 1, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64, ..Counts::default() }
 }
 
-impl<A: Deref<Target = Account>> Drop for Tally<A> {
+impl<A: Deref<Target = ConnectionAccount>> Drop for CallTally<A> {
     fn drop(&mut self) {
         self.finish(0);
     }
 }
 
 /// The key prefix and client that a warning about a slow call reports.
-pub(crate) struct Names {
+pub(crate) struct SlowCallLabels {
     pub(crate) prefix: String,
     pub(crate) client: String,
     /// The busiest prefix and client, because a slow call often waits for another client's calls.
-    pub(crate) busiest: window::Busiest,
+    pub(crate) busiest: window::BusiestLoad,
 }
 
 /// The tally of a call that tonic serves. The dispatcher passes it to the service in the
 /// extensions of the request; the default counts nothing.
 #[derive(Clone, Default)]
-pub(crate) struct SharedTally(Option<Arc<Mutex<Tally<Arc<Account>>>>>);
+pub(crate) struct SharedTally(Option<Arc<Mutex<CallTally<Arc<ConnectionAccount>>>>>);
 
 impl SharedTally {
     /// Shares the tally of a call.
-    pub(crate) fn new(tally: Tally<Arc<Account>>) -> SharedTally {
+    pub(crate) fn new(tally: CallTally<Arc<ConnectionAccount>>) -> SharedTally {
         SharedTally(Some(Arc::new(Mutex::new(tally))))
     }
 
@@ -227,7 +236,7 @@ impl SharedTally {
     /// Records a request's operation, keys and size in its tally, and returns the tally.
     pub(crate) fn describe<T: prost::Message>(
         request: &tonic::Request<T>,
-        subject: impl FnOnce(&T) -> Subject,
+        subject: impl FnOnce(&T) -> CallSubject,
     ) -> SharedTally {
         let shared = SharedTally::of(request);
         let message = request.get_ref();
@@ -238,7 +247,10 @@ impl SharedTally {
     }
 
     /// Reads or changes the tally.
-    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Tally<Arc<Account>>) -> T) -> Option<T> {
+    pub(crate) fn with<T>(
+        &self,
+        work: impl FnOnce(&mut CallTally<Arc<ConnectionAccount>>) -> T,
+    ) -> Option<T> {
         self.0.as_ref().map(|tally| work(&mut tally.lock()))
     }
 
@@ -250,8 +262,8 @@ impl SharedTally {
 
     /// Records the CPU time of a stream that has nothing to send, such as a scan of history without
     /// a matching event.
-    pub(crate) fn count_rest(&self) {
-        if self.with(|tally| tally.account.meter.nanos()) >= Some(STREAM_REST_MIN) {
+    pub(crate) fn count_uncharged(&self) {
+        if self.with(|tally| tally.account.meter.nanos()) >= Some(STREAM_UNCHARGED_NANOS_MIN) {
             self.count_sent(0);
         }
     }
@@ -265,7 +277,7 @@ impl SharedTally {
 
     /// Counts a new watcher, or its events. The stream's further load is attributed to that watcher
     /// until another one is counted.
-    pub(crate) fn count_watch(&self, subject: Subject, counts: Counts) {
+    pub(crate) fn count_watch(&self, subject: CallSubject, counts: Counts) {
         self.with(|tally| {
             tally.record(&subject, counts, None, Instant::now());
             tally.subject = subject;

@@ -13,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::counts::{Client, Counts};
-use super::subject::{KEY_BYTES_MAX, STORES};
-use super::tables::{Dice, Entry, Hashes, Record, Table, Tables};
+use super::subject::{KEY_BYTES_MAX, STORING_OPS};
+use super::tables::{Entry, Hashes, Record, SamplingRng, Table, Tables};
 use kat_core::store::key_text;
 
 const STEP_SECONDS: u64 = 5;
@@ -29,7 +29,7 @@ const RECENT_STEPS: u64 = 3;
 const SHARDS: usize = 16;
 
 /// How long the busiest prefix and client are cached for slow-call warnings.
-const BUSIEST_LASTS: Duration = Duration::from_secs(1);
+const BUSIEST_CACHE_TTL: Duration = Duration::from_secs(1);
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
@@ -45,25 +45,25 @@ pub struct Load {
     /// The tables of the last five-second steps, by step number. A thread that holds this lock must
     /// not lock a shard.
     steps: Mutex<BTreeMap<u64, Tables>>,
-    busiest: Mutex<Option<(Instant, Option<Busiest>)>>,
+    busiest: Mutex<Option<(Instant, Option<BusiestLoad>)>>,
 }
 
 /// One thread's tables, aligned so that threads share no cache line.
 #[repr(align(128))]
-struct Shard(Mutex<Current>);
+struct Shard(Mutex<ShardState>);
 
 /// What a thread has counted since it last merged its tables.
-struct Current {
+struct ShardState {
     step: u64,
     ends: Instant,
     tables: Tables,
-    dice: Dice,
+    dice: SamplingRng,
 }
 
 /// The grouping of the rows of `kat-agent top`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum By {
+pub enum LoadGrouping {
     /// One row per prefix and operation.
     #[default]
     Prefix,
@@ -108,7 +108,7 @@ pub struct LoadEntry {
 /// The client that has written the most bytes under a key prefix in the last minute.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Writer {
+pub struct TopWriter {
     /// The prefix that the client writes to, as text.
     pub prefix: String,
     /// The client's name and address, as text.
@@ -119,7 +119,7 @@ pub struct Writer {
 
 /// The prefix and client with the most CPU time in the last seconds, as text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Busiest {
+pub(crate) struct BusiestLoad {
     pub(crate) prefix: String,
     pub(crate) client: String,
 }
@@ -127,11 +127,11 @@ pub(crate) struct Busiest {
 impl Load {
     /// The load of a member that begins to serve now.
     pub(crate) fn new(now: Instant) -> Load {
-        let current = || Current {
+        let current = || ShardState {
             step: 0,
             ends: now + Duration::from_secs(STEP_SECONDS),
             tables: Tables::default(),
-            dice: Dice::default(),
+            dice: SamplingRng::default(),
         };
         Load {
             began: now,
@@ -143,28 +143,28 @@ impl Load {
     }
 
     /// Returns the counts of the last minute. It may take some milliseconds.
-    pub fn report(&self, by: By) -> LoadReport {
+    pub fn report(&self, by: LoadGrouping) -> LoadReport {
         self.report_at(by, Instant::now())
     }
 
     /// Returns the client that has sent the most bytes in puts and txns for keys with a prefix,
     /// in the last minute. The empty prefix stands for all keys.
-    pub fn writer(&self, prefix: &[u8]) -> Option<Writer> {
+    pub fn writer(&self, prefix: &[u8]) -> Option<TopWriter> {
         let now = Instant::now();
         let bytes = |entry: &Entry| {
             let group = entry.key.as_deref()?;
             let overlaps = group.starts_with(prefix) || prefix.starts_with(group);
-            (overlaps && STORES.contains(&entry.op)).then_some(entry.counts.bytes_in)
+            (overlaps && STORING_OPS.contains(&entry.op)).then_some(entry.counts.bytes_in)
         };
-        let (Busiest { prefix, client }, bytes) = self.largest(now, STEPS, bytes)?;
-        Some(Writer { prefix, client, bytes_per_second: bytes / self.period(now).as_secs() })
+        let (BusiestLoad { prefix, client }, bytes) = self.largest(now, STEPS, bytes)?;
+        Some(TopWriter { prefix, client, bytes_per_second: bytes / self.period(now).as_secs() })
     }
 
     /// Returns the prefix and client with the most CPU time in the last seconds. The result is
     /// cached, because each slow-call warning needs it.
-    pub(crate) fn busiest(&self) -> Option<Busiest> {
+    pub(crate) fn busiest(&self) -> Option<BusiestLoad> {
         let (now, mut known) = (Instant::now(), self.busiest.lock());
-        if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_LASTS <= now) {
+        if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_CACHE_TTL <= now) {
             let found = self.largest(now, RECENT_STEPS, |entry| Some(entry.counts.work));
             *known = Some((now, found.map(|(busiest, _)| busiest)));
         }
@@ -185,9 +185,9 @@ impl Load {
         current.tables.count(record, hashes, &mut current.dice);
     }
 
-    fn report_at(&self, by: By, now: Instant) -> LoadReport {
+    fn report_at(&self, by: LoadGrouping, now: Instant) -> LoadReport {
         let (newest, mut all) = (self.step(now), Tables::default());
-        drop(self.settle(now));
+        drop(self.merge_shards(now));
         for (step, percent) in (0..=newest).rev().zip(WEIGHTS) {
             // The lock is held for one step at a time: the threads of the API wait for it.
             let scaled = self.steps.lock().get(&step).map(|tables| tables.scaled(percent));
@@ -196,15 +196,15 @@ impl Load {
         all.prune();
         let none = Table::default();
         let (pairs, table) = match by {
-            By::Prefix => (&all.pairs, &all.prefixes),
-            By::Client => (&all.pairs, &all.clients),
-            By::Key => (&none, &all.keys),
-            By::Watch => (&none, &all.watches),
+            LoadGrouping::Prefix => (&all.pairs, &all.prefixes),
+            LoadGrouping::Client => (&all.pairs, &all.clients),
+            LoadGrouping::Key => (&none, &all.keys),
+            LoadGrouping::Watch => (&none, &all.watches),
         };
         let entry = |entry: &Entry| LoadEntry {
             op: entry.op.to_owned(),
             key: entry.key.as_deref().map(text),
-            is_prefix: entry.is_prefix && matches!(by, By::Key | By::Watch),
+            is_prefix: entry.is_prefix && matches!(by, LoadGrouping::Key | LoadGrouping::Watch),
             client: entry.client.clone(),
             port: entry.port,
             counts: entry.counts.clone(),
@@ -224,8 +224,8 @@ impl Load {
         now: Instant,
         count: u64,
         figure: impl Fn(&Entry) -> Option<u64>,
-    ) -> Option<(Busiest, u64)> {
-        let steps = self.settle(now);
+    ) -> Option<(BusiestLoad, u64)> {
+        let steps = self.merge_shards(now);
         let mut sums = BTreeMap::<_, u64>::new();
         for (_, tables) in steps.range(self.first_step(now, count)..) {
             for entry in tables.pairs.entries.iter().chain(&tables.prefixes.entries) {
@@ -236,11 +236,11 @@ impl Load {
         }
         let ((group, client), sum) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
         let prefix = group.map(text).unwrap_or_default();
-        Some((Busiest { prefix, client: client.to_string() }, sum))
+        Some((BusiestLoad { prefix, client: client.to_string() }, sum))
     }
 
     /// Merges the tables of all threads, and returns the steps.
-    fn settle(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Tables>> {
+    fn merge_shards(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Tables>> {
         for shard in &self.shards {
             self.merge(&mut shard.0.lock(), now);
         }
@@ -249,7 +249,7 @@ impl Load {
 
     /// Moves the tables of a thread to their step, and drops the steps that are too old.
     #[cold]
-    fn merge(&self, current: &mut Current, now: Instant) {
+    fn merge(&self, current: &mut ShardState, now: Instant) {
         let tables = std::mem::take(&mut current.tables);
         let mut steps = self.steps.lock();
         if tables.work > 0 {

@@ -1,4 +1,4 @@
-//! [`Budget`]: limits the total memory of large responses.
+//! [`ResponseBudget`]: limits the total memory of large responses.
 //!
 //! A range of many keys (a list) is encoded while it is sent. But a response that is sorted,
 //! compressed or part of a txn is in memory as a whole before it is sent. The call estimates that
@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::chunks::{Pieces, take_chunk};
-use super::pool::{Counted, UNIT_BYTES};
-use super::turns::Turns;
+use super::chunks::{ChunkedEncoder, take_chunk};
+use super::pool::{PoolReservation, UNIT_BYTES};
+use super::turns::FairSemaphore;
 use crate::api::status;
 use kat_core::budget;
 use kat_core::store::Cost;
@@ -38,20 +38,20 @@ pub(crate) fn large_bytes_min() -> usize {
 /// Responses above this size, in bytes, wait in the large-response queue.
 const SMALL_BYTES_MAX: usize = 4 << 20;
 /// The divisor for the small-response queue's part of the budget: a quarter.
-const SMALL_RESPONSES_PART: usize = 4;
+const SMALL_QUEUE_DIVISOR: usize = 4;
 
 /// The divisor for the chunk queue's size: half of the two response queues together.
-const CHUNKS_PART: usize = 2;
+const CHUNK_QUEUE_DIVISOR: usize = 2;
 
-/// The time that a client has to read a response, plus a second for each `BYTES_A_SECOND_MIN`
-/// bytes. After that, waiting calls may reclaim the response's memory.
-const GRACE: Duration = Duration::from_secs(5);
-const BYTES_A_SECOND_MIN: u64 = 1 << 20;
+/// The time that a client has to read a response, plus a second for each
+/// `READ_BYTES_PER_SECOND_MIN` bytes. After that, waiting calls may reclaim the response's memory.
+const READ_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// The time that a client has to read a chunk that can be read from the store again.
 const CHUNK_GRACE: Duration = Duration::from_millis(100);
 
 /// The memory overhead of a key besides its row, in bytes, while it is found, sorted and decoded.
-const KEY_BYTES: usize = 320;
+const KEY_OVERHEAD_BYTES: usize = 320;
 
 /// The way a response is encoded, which decides how many copies of it are in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,16 +72,18 @@ impl Encoding {
             Encoding::Whole => 2,
             Encoding::Compressed => 3,
         };
-        cost.held_bytes.saturating_mul(copies).saturating_add(cost.held.saturating_mul(KEY_BYTES))
+        cost.held_bytes
+            .saturating_mul(copies)
+            .saturating_add(cost.held.saturating_mul(KEY_OVERHEAD_BYTES))
     }
 }
 
 /// A share of the memory budget, carried in the extensions of a tonic response.
 #[derive(Clone)]
-struct AttachedShare(Arc<Mutex<Option<Share>>>);
+struct AttachedShare(Arc<Mutex<Option<BudgetShare>>>);
 
 /// Makes the response of a tonic service, with its share of the budget.
-pub(crate) fn with_share<T>(message: T, share: Option<Share>) -> tonic::Response<T> {
+pub(crate) fn with_share<T>(message: T, share: Option<BudgetShare>) -> tonic::Response<T> {
     let mut response = tonic::Response::new(message);
     if share.is_some() {
         response.extensions_mut().insert(AttachedShare(Arc::new(Mutex::new(share))));
@@ -90,12 +92,12 @@ pub(crate) fn with_share<T>(message: T, share: Option<Share>) -> tonic::Response
 }
 
 /// Takes the share out of the response of a tonic service.
-pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<Share> {
+pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<BudgetShare> {
     extensions.remove::<AttachedShare>().and_then(|AttachedShare(share)| share.lock().take())
 }
 
 /// The memory budget that all large responses share.
-pub(crate) struct Budget {
+pub(crate) struct ResponseBudget {
     /// The queues for small and for large responses, in that order.
     queues: [Arc<Queue>; 2],
     chunks: Arc<Queue>,
@@ -103,18 +105,18 @@ pub(crate) struct Budget {
 
 /// A part of the budget, and the calls that wait for it.
 struct Queue {
-    turns: Turns,
+    turns: FairSemaphore,
     /// Responses that are being sent.
     sending: Mutex<Vec<Weak<SendState>>>,
 }
 
 /// A reservation of memory from the response budget, released on drop.
-pub(crate) struct Share {
+pub(crate) struct BudgetShare {
     permits: OwnedSemaphorePermit,
     queue: Arc<Queue>,
     /// The share's bytes in the memory pool, under a memory limit. They may exceed its queue's
     /// size.
-    pub(crate) counted: Option<Counted>,
+    pub(crate) counted: Option<PoolReservation>,
 }
 
 /// A response that is being sent, and holds a share of the memory budget.
@@ -122,31 +124,31 @@ pub(crate) struct LargeResponse(Arc<SendState>);
 
 struct SendState {
     /// `None` once the response is sent, or its memory was reclaimed.
-    content: Mutex<Option<(Content, Share)>>,
+    content: Mutex<Option<(UnsentContent, BudgetShare)>>,
     /// The time after which the response's memory may be reclaimed.
     deadline: Instant,
 }
 
 /// The unsent part of a large response.
-pub(crate) struct Content {
+pub(crate) struct UnsentContent {
     encoded: Bytes,
     /// The keys that follow `encoded` and are not encoded yet.
-    rest: Option<Box<Pieces>>,
+    rest: Option<Box<ChunkedEncoder>>,
 }
 
-impl From<Bytes> for Content {
-    fn from(encoded: Bytes) -> Content {
-        Content { encoded, rest: None }
+impl From<Bytes> for UnsentContent {
+    fn from(encoded: Bytes) -> UnsentContent {
+        UnsentContent { encoded, rest: None }
     }
 }
 
-impl From<Box<Pieces>> for Content {
-    fn from(pieces: Box<Pieces>) -> Content {
-        Content { encoded: Bytes::new(), rest: Some(pieces) }
+impl From<Box<ChunkedEncoder>> for UnsentContent {
+    fn from(pieces: Box<ChunkedEncoder>) -> UnsentContent {
+        UnsentContent { encoded: Bytes::new(), rest: Some(pieces) }
     }
 }
 
-impl Content {
+impl UnsentContent {
     fn bytes(&self) -> usize {
         self.encoded.len() + self.rest.as_ref().map_or(0, |pieces| pieces.bytes_left())
     }
@@ -154,7 +156,7 @@ impl Content {
 
 /// The result of taking the next chunk of a large response.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Next {
+pub(crate) enum NextChunk {
     /// A chunk that is not the last.
     Piece(Bytes),
     /// The last chunk.
@@ -163,21 +165,23 @@ pub(crate) enum Next {
     Reclaimed,
 }
 
-impl Budget {
+impl ResponseBudget {
     /// Creates a budget of `bytes` bytes for large responses.
-    pub(crate) fn new(bytes: usize) -> Budget {
-        let small = bytes / SMALL_RESPONSES_PART;
+    pub(crate) fn new(bytes: usize) -> ResponseBudget {
+        let small = bytes / SMALL_QUEUE_DIVISOR;
         let queues = [small, bytes - small].map(|bytes| Arc::new(Queue::new(bytes)));
-        Budget { queues, chunks: Arc::new(Queue::new(bytes / CHUNKS_PART)) }
+        ResponseBudget { queues, chunks: Arc::new(Queue::new(bytes / CHUNK_QUEUE_DIVISOR)) }
     }
 
     /// Waits until `bytes` bytes of the budget are reserved.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Share {
-        self.queues[usize::from(bytes > SMALL_BYTES_MAX)].reserve(bytes, GRACE / 5).await
+    pub(crate) async fn reserve(&self, bytes: usize) -> BudgetShare {
+        self.queues[usize::from(bytes > SMALL_BYTES_MAX)]
+            .reserve(bytes, READ_GRACE_PERIOD / 5)
+            .await
     }
 
     /// Waits until `bytes` bytes are reserved for a chunk that can be read from the store again.
-    pub(crate) async fn reserve_chunk(&self, bytes: usize) -> Share {
+    pub(crate) async fn reserve_chunk(&self, bytes: usize) -> BudgetShare {
         self.chunks.reserve(bytes, CHUNK_GRACE).await
     }
 
@@ -185,9 +189,9 @@ impl Budget {
     /// `share`, or else a new one. Returns `None` for a small message, which needs no share.
     pub(crate) async fn reserve_unless_held(
         &self,
-        share: Option<Share>,
+        share: Option<BudgetShare>,
         bytes: usize,
-    ) -> Option<Share> {
+    ) -> Option<BudgetShare> {
         match share {
             _ if bytes < large_bytes_min() => None,
             // Boxed, so that small calls do not carry its state.
@@ -205,15 +209,15 @@ impl Budget {
 
 impl Queue {
     fn new(bytes: usize) -> Queue {
-        Queue { turns: Turns::new(bytes / UNIT_BYTES), sending: Mutex::default() }
+        Queue { turns: FairSemaphore::new(bytes / UNIT_BYTES), sending: Mutex::default() }
     }
 
     /// Waits for a share of `bytes` bytes, and reclaims memory from slow clients at the interval
     /// `every`.
-    async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> Share {
+    async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> BudgetShare {
         let (units, reclaim) = (bytes.div_ceil(UNIT_BYTES), || self.reclaim(Instant::now()));
         let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
-        Share { permits, queue: Arc::clone(self), counted: None }
+        BudgetShare { permits, queue: Arc::clone(self), counted: None }
     }
 
     /// Reclaims the memory of responses whose clients read too slowly.
@@ -230,12 +234,12 @@ impl Queue {
     }
 }
 
-impl Share {
+impl BudgetShare {
     /// Begins to send a response. The share shrinks to the size of the response.
-    pub(crate) fn send(self, content: impl Into<Content>) -> LargeResponse {
+    pub(crate) fn send(self, content: impl Into<UnsentContent>) -> LargeResponse {
         let content = content.into();
-        let seconds = content.bytes() as u64 / BYTES_A_SECOND_MIN;
-        self.send_within(content, GRACE + Duration::from_secs(seconds))
+        let seconds = content.bytes() as u64 / READ_BYTES_PER_SECOND_MIN;
+        self.send_within(content, READ_GRACE_PERIOD + Duration::from_secs(seconds))
     }
 
     /// Like `send`, with the shorter deadline of a chunk that can be read from the store again.
@@ -243,7 +247,7 @@ impl Share {
         self.send_within(chunk.into(), CHUNK_GRACE)
     }
 
-    fn send_within(mut self, content: Content, time: Duration) -> LargeResponse {
+    fn send_within(mut self, content: UnsentContent, time: Duration) -> LargeResponse {
         self.shrink(content.bytes());
         let (queue, deadline) = (Arc::clone(&self.queue), Instant::now() + time);
         let state = Arc::new(SendState { content: Mutex::new(Some((content, self))), deadline });
@@ -266,30 +270,30 @@ impl Share {
 
 impl LargeResponse {
     /// Takes the next chunk of the response, unless its memory was reclaimed.
-    pub(crate) fn next(&self) -> Next {
+    pub(crate) fn next(&self) -> NextChunk {
         let mut content = self.0.content.lock();
-        let Some((left, share)) = content.as_mut() else { return Next::Reclaimed };
+        let Some((left, share)) = content.as_mut() else { return NextChunk::Reclaimed };
         if left.encoded.is_empty()
             && let Some(mut pieces) = left.rest.take()
         {
-            left.encoded = pieces.next_piece();
+            left.encoded = pieces.next_chunk();
             left.rest = Some(pieces).filter(|pieces| !pieces.is_done());
             share.shrink(left.bytes());
         }
         let piece = take_chunk(&mut left.encoded);
         if !left.encoded.is_empty() || left.rest.is_some() {
-            return Next::Piece(piece);
+            return NextChunk::Piece(piece);
         }
         *content = None;
-        Next::Last(piece)
+        NextChunk::Last(piece)
     }
 
     /// Converts the response to a stream of chunks, which fails if the memory is reclaimed.
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Status>> {
         stream::try_unfold(Some(self), async |rest| match rest.as_ref().map(LargeResponse::next) {
-            Some(Next::Piece(piece)) => Ok(Some((piece, rest))),
-            Some(Next::Last(piece)) => Ok(Some((piece, None))),
-            Some(Next::Reclaimed) => Err(status::TOO_MANY_REQUESTS.into()),
+            Some(NextChunk::Piece(piece)) => Ok(Some((piece, rest))),
+            Some(NextChunk::Last(piece)) => Ok(Some((piece, None))),
+            Some(NextChunk::Reclaimed) => Err(status::TOO_MANY_REQUESTS.into()),
             None => Ok(None),
         })
     }
@@ -300,32 +304,32 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-    use crate::api::memory::chunks::PIECE_BYTES;
+    use crate::api::memory::chunks::ENCODE_BATCH_BYTES;
     use kat_core::replica::Flow;
 
     const MIB: usize = 1 << 20;
 
     /// Free MiB for small and for large responses.
-    fn free(budget: &Budget) -> [usize; 2] {
+    fn free(budget: &ResponseBudget) -> [usize; 2] {
         budget.queues.each_ref().map(|queue| queue.turns.permits.available_permits() / 1024)
     }
 
-    fn send(share: Share, bytes: usize) -> LargeResponse {
+    fn send(share: BudgetShare, bytes: usize) -> LargeResponse {
         share.send(Bytes::from(vec![7; bytes]))
     }
 
     #[tokio::test]
     async fn a_share_is_given_back_with_the_last_piece() {
-        let budget = Budget::new(40 * MIB);
+        let budget = ResponseBudget::new(40 * MIB);
         let share = budget.reserve(20 * MIB).await;
         assert_eq!(free(&budget), [10, 10]);
         let response = send(share, 5 * MIB);
         assert_eq!(free(&budget), [10, 25], "the surplus is given back");
         for _ in 1..20 {
-            assert_eq!(response.next(), Next::Piece(vec![7; PIECE_BYTES].into()));
+            assert_eq!(response.next(), NextChunk::Piece(vec![7; ENCODE_BATCH_BYTES].into()));
         }
         assert_eq!(free(&budget), [10, 25], "a message is freed with its last piece");
-        assert_eq!(response.next(), Next::Last(vec![7; PIECE_BYTES].into()));
+        assert_eq!(response.next(), NextChunk::Last(vec![7; ENCODE_BATCH_BYTES].into()));
         assert_eq!(free(&budget), [10, 30]);
         let dropped = send(budget.reserve(MIB).await, MIB);
         assert_eq!(free(&budget), [9, 30]);
@@ -335,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn calls_get_their_shares_in_order() {
-        let budget = &Budget::new(40 * MIB);
+        let budget = &ResponseBudget::new(40 * MIB);
         let first = budget.reserve(20 * MIB).await;
         let turns = &Mutex::new(Vec::new());
         let wait = |name, bytes: usize| async move {
@@ -358,7 +362,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_does_not_wait_for_all_calls_of_another_connection() {
-        let (budget, turns) = (&Budget::new(40 * MIB), &Mutex::new(Vec::new()));
+        let (budget, turns) = (&ResponseBudget::new(40 * MIB), &Mutex::new(Vec::new()));
         let first = budget.reserve(30 * MIB).await;
         let (greedy, polite) = (Flow::unique(), Flow::unique());
         let wait = |flow: Flow| {
@@ -374,7 +378,7 @@ mod tests {
 
     #[tokio::test]
     async fn small_responses_do_not_wait_for_larger_ones_that_no_client_reads() {
-        let budget = Budget::new(40 * MIB);
+        let budget = ResponseBudget::new(40 * MIB);
         let mut unread = Vec::new();
         while let Some(share) = budget.reserve(3 * MIB / 2).now_or_never() {
             unread.push(send(share, 3 * MIB / 2));
@@ -387,15 +391,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_reads_too_slowly_loses_its_response() {
-        let budget = Budget::new(40 * MIB);
+        let budget = ResponseBudget::new(40 * MIB);
         let slow = send(budget.reserve(8 * MIB).await, 8 * MIB);
         let quick = send(budget.reserve(1000).await, 1000);
-        assert!(matches!(slow.next(), Next::Piece(_)));
-        budget.reclaim(Instant::now() + GRACE);
-        assert_eq!(quick.next(), Next::Reclaimed);
-        assert!(matches!(slow.next(), Next::Piece(_)), "a larger response has more time");
-        budget.reclaim(Instant::now() + GRACE + Duration::from_secs(8));
-        assert_eq!(slow.next(), Next::Reclaimed);
+        assert!(matches!(slow.next(), NextChunk::Piece(_)));
+        budget.reclaim(Instant::now() + READ_GRACE_PERIOD);
+        assert_eq!(quick.next(), NextChunk::Reclaimed);
+        assert!(matches!(slow.next(), NextChunk::Piece(_)), "a larger response has more time");
+        budget.reclaim(Instant::now() + READ_GRACE_PERIOD + Duration::from_secs(8));
+        assert_eq!(slow.next(), NextChunk::Reclaimed);
         assert_eq!(free(&budget), [10, 30]);
     }
 

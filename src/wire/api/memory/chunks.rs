@@ -24,7 +24,7 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 const SENT_BYTES_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// The number of bytes of a large response that are encoded at a time.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const ENCODE_BATCH_BYTES: usize = 256 << 10;
 
 /// The chunk size under a memory limit, in bytes: one HTTP/2 frame. A connection buffers one chunk
 /// for each stream, and a stream whose client does not read holds three.
@@ -33,28 +33,28 @@ pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 /// Splits the next chunk for the connection off `bytes`. The chunk is a copy, so that a client that
 /// stops reading does not keep the whole buffer in memory.
 pub(crate) fn take_chunk(bytes: &mut Bytes) -> Bytes {
-    let max = budget::limit().map_or(PIECE_BYTES, |_| CHUNK_BYTES);
+    let max = budget::limit().map_or(ENCODE_BATCH_BYTES, |_| CHUNK_BYTES);
     Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(max)))
 }
 
 /// Encodes a message, with gzip or without.
 pub(crate) fn encode(message: &impl Message, is_compressed: bool) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
-    let mut plain = begin(bytes, bytes)?;
+    let mut plain = begin_grpc_message(bytes, bytes)?;
     message.encode_raw(&mut plain);
     if !is_compressed {
         return Ok(plain.freeze());
     }
     let mut gzip = GzEncoder::new(vec![1; PREFIX_BYTES], Compression::default());
     let mut packed = gzip.write_all(&plain[PREFIX_BYTES..]).and_then(|()| gzip.finish())?;
-    let prefix = begin(packed.len() - PREFIX_BYTES, 0)?;
+    let prefix = begin_grpc_message(packed.len() - PREFIX_BYTES, 0)?;
     packed[1..PREFIX_BYTES].copy_from_slice(&prefix[1..]);
     Ok(packed.into())
 }
 
 /// Returns a buffer with the gRPC prefix for a message of `bytes` bytes, and room for `capacity`
 /// more. Fails if the message is too large to send.
-pub(crate) fn begin(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
+pub(crate) fn begin_grpc_message(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
     let length = u32::try_from(bytes).ok().filter(|length| *length <= SENT_BYTES_MAX);
     let Some(length) = length else {
         return Err(Status::resource_exhausted(format!(
@@ -75,7 +75,7 @@ pub(crate) fn begin_field(number: u32, len: usize, buffer: &mut BytesMut) {
 
 /// Encodes a `KV` response chunk by chunk while it is sent. Fields are encoded in the order of
 /// their numbers, so that the concatenated chunks equal the encoded message.
-pub(crate) struct Pieces {
+pub(crate) struct ChunkedEncoder {
     lists: VecDeque<List>,
     /// The encoded bytes after the last list.
     end: BytesMut,
@@ -92,11 +92,11 @@ struct List {
     kvs: std::vec::IntoIter<KeyValue>,
 }
 
-impl Pieces {
+impl ChunkedEncoder {
     /// Creates the encoder for a response whose encoded size is `bytes`.
-    pub(crate) fn new(message: Reply, bytes: usize) -> Result<Pieces, Status> {
-        let (lists, end) = (VecDeque::new(), begin(bytes, 0)?);
-        let mut pieces = Pieces { lists, end, left: PREFIX_BYTES + bytes, list_bytes: 0 };
+    pub(crate) fn new(message: Reply, bytes: usize) -> Result<ChunkedEncoder, Status> {
+        let (lists, end) = (VecDeque::new(), begin_grpc_message(bytes, 0)?);
+        let mut pieces = ChunkedEncoder { lists, end, left: PREFIX_BYTES + bytes, list_bytes: 0 };
         pieces.add(message);
         Ok(pieces)
     }
@@ -160,10 +160,10 @@ impl Pieces {
         self.left + self.list_bytes
     }
 
-    /// Encodes and returns the next chunk, of about `PIECE_BYTES` bytes.
-    pub(crate) fn next_piece(&mut self) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(self.left.min(PIECE_BYTES + CHUNK_BYTES));
-        while buffer.len() < PIECE_BYTES
+    /// Encodes and returns the next chunk, of about `ENCODE_BATCH_BYTES` bytes.
+    pub(crate) fn next_chunk(&mut self) -> Bytes {
+        let mut buffer = BytesMut::with_capacity(self.left.min(ENCODE_BATCH_BYTES + CHUNK_BYTES));
+        while buffer.len() < ENCODE_BATCH_BYTES
             && let Some(List { before, number, kvs }) = self.lists.front_mut()
         {
             let kv = kvs.next().expect("no list is empty");
@@ -215,10 +215,10 @@ mod tests {
         all.insert(1, Some(Reply::ResponseTxn(txn(all.clone()))));
         let (whole, mut joined) = (txn(all), Vec::new());
         let mut pieces =
-            Pieces::new(Reply::ResponseTxn(whole.clone()), whole.encoded_len()).unwrap();
+            ChunkedEncoder::new(Reply::ResponseTxn(whole.clone()), whole.encoded_len()).unwrap();
         while !pieces.is_done() {
-            let piece = pieces.next_piece();
-            assert!((1..2 * PIECE_BYTES).contains(&piece.len()));
+            let piece = pieces.next_chunk();
+            assert!((1..2 * ENCODE_BATCH_BYTES).contains(&piece.len()));
             joined.extend(piece);
         }
         assert!(joined == encode(&whole, false).unwrap());

@@ -1,4 +1,4 @@
-//! [`Intake`]: limits the memory of one connection's requests, under a memory limit.
+//! [`RequestLimiter`]: limits the memory of one connection's requests, under a memory limit.
 //!
 //! A large message is read only once its memory is reserved (a share). Until then its stream is
 //! paused, and holds at most its HTTP/2 flow-control window. Paused streams also use up their
@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::pool::{Counted, Pool, UNIT_BYTES, Use};
+use super::pool::{MemoryPool, MemoryUse, PoolReservation, UNIT_BYTES};
 use crate::api::status;
 use kat_core::budget;
 
@@ -33,9 +33,9 @@ const FRAME_BYTES: usize = 16 << 10;
 /// The memory of a call besides its message, in bytes.
 const CALL_BYTES: usize = 4 << 10;
 /// A connection that holds at most this many bytes still gets memory when busier ones are refused.
-const FREE_BYTES: usize = 128 << 10;
+const CONNECTION_ALLOWANCE_BYTES: usize = 128 << 10;
 /// The maximum number of streamed range responses (lists) that a connection sends concurrently.
-const LISTS_MAX: usize = 64;
+const STREAMED_RANGES_MAX: usize = 64;
 /// The memory of a connection's buffers, in bytes.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
 
@@ -50,46 +50,51 @@ pub(crate) fn stream_window_bytes() -> u32 {
 }
 
 /// Accounts for and limits the memory of one connection's requests.
-pub(crate) struct Intake {
-    pool: Arc<Pool>,
+pub(crate) struct RequestLimiter {
+    pool: Arc<MemoryPool>,
     bytes: AtomicUsize,
     paused_bytes: AtomicUsize,
     kept_bytes: AtomicUsize,
     /// Limits the streamed range responses that the connection sends concurrently; further ones
     /// wait.
     pub(crate) lists: Arc<Semaphore>,
-    _buffers: Counted,
+    _buffers: PoolReservation,
 }
 
 /// A guard that counts the memory of one request until it is dropped.
-pub(crate) struct Held {
-    intake: Arc<Intake>,
+pub(crate) struct RequestMemory {
+    intake: Arc<RequestLimiter>,
     bytes: usize,
     /// `Ok` is a share of the large-request budget; `Err` is spare memory of the pool.
-    _memory: Result<OwnedSemaphorePermit, Counted>,
+    _memory: Result<OwnedSemaphorePermit, PoolReservation>,
 }
 
 /// A guard that counts the memory of an open stream or of its watchers until it is dropped. Without
 /// a memory limit it counts nothing.
 #[derive(Default)]
-pub(crate) struct Kept(Option<(Arc<Intake>, Counted)>);
+pub(crate) struct StreamMemory(Option<(Arc<RequestLimiter>, PoolReservation)>);
 
 /// A guard that counts a paused stream's bytes against the connection's flow-control window.
-struct Paused<'a>(&'a AtomicUsize, usize);
+struct PausedWindow<'a>(&'a AtomicUsize, usize);
 
-impl Intake {
+impl RequestLimiter {
     /// Creates the limiter of a new connection, and counts the connection's buffers in the pool.
-    pub(crate) fn new(pool: &Arc<Pool>) -> Arc<Intake> {
+    pub(crate) fn new(pool: &Arc<MemoryPool>) -> Arc<RequestLimiter> {
         let (bytes, paused_bytes, kept_bytes) = Default::default();
-        let (pool, _buffers) = (Arc::clone(pool), pool.count(Use::Lasting, CONNECTION_BYTES));
-        let lists = Arc::new(Semaphore::new(budget::scaled(LISTS_MAX).max(LISTS_MAX / 8)));
-        Arc::new(Intake { lists, pool, bytes, paused_bytes, kept_bytes, _buffers })
+        let (pool, _buffers) = (Arc::clone(pool), pool.count(MemoryUse::Lasting, CONNECTION_BYTES));
+        let lists = Arc::new(Semaphore::new(
+            budget::scaled(STREAMED_RANGES_MAX).max(STREAMED_RANGES_MAX / 8),
+        ));
+        Arc::new(RequestLimiter { lists, pool, bytes, paused_bytes, kept_bytes, _buffers })
     }
 
     /// Waits until memory is reserved for reading a message of `bytes` bytes, or refuses the
     /// message.
-    pub(crate) async fn admit(self: &Arc<Intake>, bytes: usize) -> Result<Held, Status> {
-        if bytes <= FRAME_BYTES || bytes > self.pool.least() {
+    pub(crate) async fn admit(
+        self: &Arc<RequestLimiter>,
+        bytes: usize,
+    ) -> Result<RequestMemory, Status> {
+        if bytes <= FRAME_BYTES || bytes > self.pool.guaranteed_bytes() {
             return self.hold(bytes);
         }
         let mut share = std::pin::pin!(self.pool.shares.acquire(bytes / UNIT_BYTES));
@@ -97,8 +102,9 @@ impl Intake {
             return Ok(self.count(bytes, Some(share)));
         }
         // A connection without other requests does not wait behind those with many.
-        if self.bytes.load(Relaxed) <= FREE_BYTES
-            && (bytes < FREE_BYTES || self.pool.used(Use::Calls) < self.pool.least())
+        if self.bytes.load(Relaxed) <= CONNECTION_ALLOWANCE_BYTES
+            && (bytes < CONNECTION_ALLOWANCE_BYTES
+                || self.pool.used(MemoryUse::Calls) < self.pool.guaranteed_bytes())
             && let Some(held) = self.try_hold(bytes)
         {
             return Ok(held);
@@ -116,17 +122,18 @@ impl Intake {
     /// Whether this connection holds much memory while the pool is under pressure. Calls that can
     /// wait for their memory should then wait.
     pub(crate) fn is_busy(&self) -> bool {
-        self.bytes.load(Relaxed) > FREE_BYTES && self.pool.used(Use::Calls) > self.pool.least() / 2
+        self.bytes.load(Relaxed) > CONNECTION_ALLOWANCE_BYTES
+            && self.pool.used(MemoryUse::Calls) > self.pool.guaranteed_bytes() / 2
     }
 
     /// Reserves spare memory for a message without waiting, or refuses the message.
-    pub(crate) fn hold(self: &Arc<Intake>, bytes: usize) -> Result<Held, Status> {
+    pub(crate) fn hold(self: &Arc<RequestLimiter>, bytes: usize) -> Result<RequestMemory, Status> {
         self.try_hold(bytes).ok_or_else(refusal)
     }
 
     /// Awaits `reading`, but fails if the client stalls while other calls need the memory.
     pub(crate) async fn unless_stalled<T>(
-        self: &Arc<Intake>,
+        self: &Arc<RequestLimiter>,
         reading: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         tokio::select! {
@@ -137,48 +144,56 @@ impl Intake {
     }
 
     /// Resolves to the error for a slow message, once memory is short. It checks every `PAUSE_MAX`.
-    pub(crate) async fn stalled(self: Arc<Intake>) -> Status {
+    pub(crate) async fn stalled(self: Arc<RequestLimiter>) -> Status {
         let pool = &self.pool;
         loop {
             sleep(PAUSE_MAX).await;
-            let is_short = pool.used(Use::Calls) > pool.calls_max() / 2;
+            let is_short = pool.used(MemoryUse::Calls) > pool.call_bytes_max() / 2;
             if is_short || pool.shares.permits.available_permits() == 0 {
                 return refusal();
             }
         }
     }
 
-    fn try_hold(self: &Arc<Intake>, bytes: usize) -> Option<Held> {
+    fn try_hold(self: &Arc<RequestLimiter>, bytes: usize) -> Option<RequestMemory> {
         let held = self.count(bytes, None);
         let (pool, own) = (&self.pool, self.bytes.load(Relaxed));
         let max = match () {
             () if own <= FRAME_BYTES => usize::MAX,
-            () if own <= FREE_BYTES => pool.calls_max() + pool.least() / 2,
+            () if own <= CONNECTION_ALLOWANCE_BYTES => {
+                pool.call_bytes_max() + pool.guaranteed_bytes() / 2
+            }
             // Large messages leave a quarter of the spare memory to small ones.
-            () if bytes > FRAME_BYTES => pool.calls_max() / 4 * 3,
-            () => pool.calls_max(),
+            () if bytes > FRAME_BYTES => pool.call_bytes_max() / 4 * 3,
+            () => pool.call_bytes_max(),
         };
-        (pool.used(Use::Calls) <= max).then_some(held)
+        (pool.used(MemoryUse::Calls) <= max).then_some(held)
     }
 
-    fn count(self: &Arc<Intake>, bytes: usize, share: Option<OwnedSemaphorePermit>) -> Held {
+    fn count(
+        self: &Arc<RequestLimiter>,
+        bytes: usize,
+        share: Option<OwnedSemaphorePermit>,
+    ) -> RequestMemory {
         let bytes = bytes + CALL_BYTES;
         self.bytes.fetch_add(bytes, Relaxed);
-        let _memory = share.ok_or_else(|| self.pool.count(Use::Calls, bytes));
-        Held { intake: Arc::clone(self), bytes, _memory }
+        let _memory = share.ok_or_else(|| self.pool.count(MemoryUse::Calls, bytes));
+        RequestMemory { intake: Arc::clone(self), bytes, _memory }
     }
 
-    fn pause(&self, bytes: usize) -> Option<Paused<'_>> {
+    fn pause(&self, bytes: usize) -> Option<PausedWindow<'_>> {
         let before = self.paused_bytes.fetch_add(bytes, Relaxed);
-        let paused = Paused(&self.paused_bytes, bytes);
+        let paused = PausedWindow(&self.paused_bytes, bytes);
         (before + bytes <= PAUSED_BYTES_MAX).then_some(paused)
     }
 }
 
-impl Kept {
+impl StreamMemory {
     /// Creates a guard that counts zero bytes so far.
-    pub(crate) fn new(intake: Option<&Arc<Intake>>) -> Kept {
-        Kept(intake.map(|intake| (Arc::clone(intake), intake.pool.count(Use::Lasting, 0))))
+    pub(crate) fn new(intake: Option<&Arc<RequestLimiter>>) -> StreamMemory {
+        StreamMemory(
+            intake.map(|intake| (Arc::clone(intake), intake.pool.count(MemoryUse::Lasting, 0))),
+        )
     }
 
     /// Grows the reservation to `bytes` bytes, or refuses if memory is short. The last eighth of
@@ -187,11 +202,11 @@ impl Kept {
         let Some((intake, counted)) = self.0.as_ref().filter(|(_, it)| it.bytes < bytes) else {
             return Ok(());
         };
-        let (more, max) = (bytes - counted.bytes, intake.pool.lasting_max());
+        let (more, max) = (bytes - counted.bytes, intake.pool.long_lived_bytes_max());
         let own = intake.kept_bytes.load(Relaxed) + more;
-        let max = if own > FREE_BYTES { max - max / 8 } else { max };
+        let max = if own > CONNECTION_ALLOWANCE_BYTES { max - max / 8 } else { max };
         // Every connection may renew its leases and watch a few keys.
-        let is_short = own > CONNECTION_BYTES && intake.pool.used(Use::Lasting) + more > max;
+        let is_short = own > CONNECTION_BYTES && intake.pool.used(MemoryUse::Lasting) + more > max;
         if is_short && !intake.pool.is_half_empty(more) {
             return Err(refusal());
         }
@@ -208,7 +223,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for StreamMemory {
     fn drop(&mut self) {
         self.resize(0);
     }
@@ -232,13 +247,13 @@ pub(crate) fn refusal() -> Status {
     status::TOO_MANY_REQUESTS.into()
 }
 
-impl Drop for Held {
+impl Drop for RequestMemory {
     fn drop(&mut self) {
         self.intake.bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
-impl Drop for Paused<'_> {
+impl Drop for PausedWindow<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Relaxed);
     }
@@ -254,8 +269,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_pauses_then_takes_spare_memory_and_is_then_refused() {
-        let pool = Pool::new(64 << 20);
-        let (greedy, polite) = (Intake::new(&pool), Intake::new(&pool));
+        let pool = MemoryPool::new(64 << 20);
+        let (greedy, polite) = (RequestLimiter::new(&pool), RequestLimiter::new(&pool));
         let (mut held, mut paused) = (Vec::new(), Vec::new());
         loop {
             let mut next = Box::pin(greedy.admit(MIB));
@@ -276,6 +291,6 @@ mod tests {
         }
         let counts = [&greedy.bytes, &greedy.paused_bytes];
         assert_eq!(counts.map(|count| count.load(Relaxed)), [0; 2]);
-        assert_eq!(pool.used(Use::Calls), 0);
+        assert_eq!(pool.used(MemoryUse::Calls), 0);
     }
 }

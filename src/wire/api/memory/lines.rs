@@ -10,33 +10,33 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::pool::{Counted, Pool, Use};
+use super::pool::{MemoryPool, MemoryUse, PoolReservation};
 
 const WAIT_MAX: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reserves `bytes` bytes for a whole JSON line. Returns `None` if the line must be sent in parts.
-pub(crate) async fn reserve(pool: Arc<Pool>, bytes: usize) -> Option<Counted> {
+pub(crate) async fn reserve(pool: Arc<MemoryPool>, bytes: usize) -> Option<PoolReservation> {
     // Wait in a separate task: a response is not polled while its client does not read, and would
     // keep the lock.
     AbortOnDropHandle::new(tokio::spawn(wait(pool, bytes, WAIT_MAX))).await.ok()?
 }
 
-async fn wait(pool: Arc<Pool>, bytes: usize, timeout: Duration) -> Option<Counted> {
+async fn wait(pool: Arc<MemoryPool>, bytes: usize, timeout: Duration) -> Option<PoolReservation> {
     let mut stuck = pool.stuck_bytes.lock().await;
     let deadline = Instant::now() + timeout;
     loop {
-        let (used, max) = (pool.used(Use::Large), pool.large_max(0));
+        let (used, max) = (pool.used(MemoryUse::Large), pool.large_request_bytes_max(0));
         // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
         *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
         if fits_beside(used) {
-            return Some(pool.count(Use::Large, bytes));
+            return Some(pool.count(MemoryUse::Large, bytes));
         }
         if !fits_beside(*stuck) {
             return None;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_waits_for_others_but_only_once_for_clients_that_do_not_read() {
-        let pool = Pool::new(128 << 20);
+        let pool = MemoryPool::new(128 << 20);
         let line = |mib: usize| Box::pin(wait(Arc::clone(&pool), mib * MIB, 1000 * WAIT_MAX));
         let at_once = |mib| line(mib).now_or_never().unwrap();
         let unread = at_once(15).unwrap();

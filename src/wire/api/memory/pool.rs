@@ -1,4 +1,4 @@
-//! [`Pool`]: the memory that clients may hold together, under a memory limit.
+//! [`MemoryPool`]: the memory that clients may hold together, under a memory limit.
 //!
 //! The program and the caches have a fixed part of the limit. Three categories of use share the
 //! rest. Each may use much of it alone, and gets less while the other two hold memory.
@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::Mutex;
 
-use super::turns::Turns;
+use super::turns::FairSemaphore;
 use kat_core::budget;
 
 /// The memory, in bytes, of the program's code, its threads, and its buffers at their minimum
@@ -33,7 +33,7 @@ pub(crate) const UNIT_BYTES: usize = 1024;
 
 /// A category of memory use, which the pool counts and limits separately.
 #[derive(Clone, Copy)]
-pub(crate) enum Use {
+pub(crate) enum MemoryUse {
     /// Calls that are being read or served, and could not wait for a reservation.
     Calls,
     /// Connections, open streams and watchers.
@@ -43,37 +43,37 @@ pub(crate) enum Use {
 }
 
 /// Accounts for the memory of all client connections, under a memory limit.
-pub(crate) struct Pool {
+pub(crate) struct MemoryPool {
     limit: usize,
     used: [AtomicUsize; 3],
     /// The budget from which large requests reserve memory before they are read, in `UNIT_BYTES`.
-    pub(crate) shares: Turns,
-    /// The bytes of `Use::Large` that were still held when a JSON line's wait timed out. The first
-    /// waiting line holds the lock.
+    pub(crate) shares: FairSemaphore,
+    /// The bytes of `MemoryUse::Large` that were still held when a JSON line's wait timed out. The
+    /// first waiting line holds the lock.
     pub(super) stuck_bytes: Mutex<usize>,
 }
 
 /// A guard that counts bytes in the memory pool until it is dropped.
-pub(crate) struct Counted {
-    pool: Arc<Pool>,
-    purpose: Use,
+pub(crate) struct PoolReservation {
+    pool: Arc<MemoryPool>,
+    purpose: MemoryUse,
     pub(crate) bytes: usize,
 }
 
-impl Pool {
+impl MemoryPool {
     /// Creates the pool for a process memory limit of `limit` bytes.
-    pub(crate) fn new(limit: u64) -> Arc<Pool> {
+    pub(crate) fn new(limit: u64) -> Arc<MemoryPool> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        Arc::new(Pool {
+        Arc::new(MemoryPool {
             limit,
             stuck_bytes: Mutex::default(),
             used: <_>::default(),
-            shares: Turns::new(limit / 16 / UNIT_BYTES),
+            shares: FairSemaphore::new(limit / 16 / UNIT_BYTES),
         })
     }
 
     /// The memory, in bytes, that each category may always use, whatever the others hold.
-    pub(crate) fn least(&self) -> usize {
+    pub(crate) fn guaranteed_bytes(&self) -> usize {
         self.limit / 16
     }
 
@@ -82,21 +82,21 @@ impl Pool {
         (self.limit / 4 * 3).saturating_sub(PROGRAM_BYTES).max(self.limit / 4)
     }
 
-    pub(crate) fn used(&self, purpose: Use) -> usize {
+    pub(crate) fn used(&self, purpose: MemoryUse) -> usize {
         self.used[purpose as usize].load(Relaxed)
     }
 
     /// The memory, in bytes, that calls may use now.
-    pub(crate) fn calls_max(&self) -> usize {
-        let others = self.used(Use::Lasting) + self.used(Use::Large);
-        self.bytes().saturating_sub(others).clamp(self.least(), self.limit / 4)
+    pub(crate) fn call_bytes_max(&self) -> usize {
+        let others = self.used(MemoryUse::Lasting) + self.used(MemoryUse::Large);
+        self.bytes().saturating_sub(others).clamp(self.guaranteed_bytes(), self.limit / 4)
     }
 
     /// The memory, in bytes, that connections, streams and watchers may use now. They have priority
     /// over calls.
-    pub(crate) fn lasting_max(&self) -> usize {
-        let alone = (self.bytes() - self.least()).max(self.limit / 8 * 3);
-        alone.saturating_sub(self.used(Use::Large)).max(alone / 2)
+    pub(crate) fn long_lived_bytes_max(&self) -> usize {
+        let alone = (self.bytes() - self.guaranteed_bytes()).max(self.limit / 8 * 3);
+        alone.saturating_sub(self.used(MemoryUse::Large)).max(alone / 2)
     }
 
     /// Whether the process would use at most half of the memory limit after allocating `more`
@@ -106,27 +106,32 @@ impl Pool {
     }
 
     /// The memory, in bytes, that one request may use while the key index occupies `index_bytes`.
-    pub(crate) fn large_max(&self, index_bytes: usize) -> usize {
-        let left =
-            self.bytes().saturating_sub(self.used(Use::Lasting) + self.least() + index_bytes / 2);
-        left.min(self.limit.saturating_sub(index_bytes) / 5 * 2).max(self.least())
+    pub(crate) fn large_request_bytes_max(&self, index_bytes: usize) -> usize {
+        let left = self.bytes().saturating_sub(
+            self.used(MemoryUse::Lasting) + self.guaranteed_bytes() + index_bytes / 2,
+        );
+        left.min(self.limit.saturating_sub(index_bytes) / 5 * 2).max(self.guaranteed_bytes())
     }
 
-    pub(crate) fn count(self: &Arc<Pool>, purpose: Use, bytes: usize) -> Counted {
-        let mut counted = Counted { pool: Arc::clone(self), purpose, bytes: 0 };
+    pub(crate) fn count(
+        self: &Arc<MemoryPool>,
+        purpose: MemoryUse,
+        bytes: usize,
+    ) -> PoolReservation {
+        let mut counted = PoolReservation { pool: Arc::clone(self), purpose, bytes: 0 };
         counted.resize(bytes);
         counted
     }
 }
 
-impl Counted {
+impl PoolReservation {
     pub(crate) fn resize(&mut self, bytes: usize) {
         let more = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
         self.pool.used[self.purpose as usize].fetch_add(more, Relaxed);
     }
 }
 
-impl Drop for Counted {
+impl Drop for PoolReservation {
     fn drop(&mut self) {
         self.resize(0);
     }
@@ -138,14 +143,14 @@ mod tests {
 
     #[test]
     fn each_use_leaves_the_others_less_but_never_nothing() {
-        let pool = Pool::new(256 << 20);
-        let large = |index: usize| pool.large_max(index << 20) >> 20;
-        assert_eq!(([0, 128, 1000].map(large), pool.calls_max() >> 20), ([102, 51, 16], 64));
-        let _watchers = pool.count(Use::Lasting, 100 << 20);
-        assert_eq!((large(0), pool.calls_max() >> 20), (28, 44));
-        let response = pool.count(Use::Large, 50 << 20);
-        assert_eq!((pool.calls_max() >> 20, pool.lasting_max() >> 20), (16, 78));
+        let pool = MemoryPool::new(256 << 20);
+        let large = |index: usize| pool.large_request_bytes_max(index << 20) >> 20;
+        assert_eq!(([0, 128, 1000].map(large), pool.call_bytes_max() >> 20), ([102, 51, 16], 64));
+        let _watchers = pool.count(MemoryUse::Lasting, 100 << 20);
+        assert_eq!((large(0), pool.call_bytes_max() >> 20), (28, 44));
+        let response = pool.count(MemoryUse::Large, 50 << 20);
+        assert_eq!((pool.call_bytes_max() >> 20, pool.long_lived_bytes_max() >> 20), (16, 78));
         drop(response);
-        assert_eq!(pool.calls_max() >> 20, 44);
+        assert_eq!(pool.call_bytes_max() >> 20, 44);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Turns`]: a semaphore that is fair between connections.
+//! [`FairSemaphore`]: a semaphore that is fair between connections.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,18 +10,22 @@ use tokio::time::timeout;
 use kat_core::replica::{Flow, Lane};
 
 /// A semaphore that gives all waiting connections an equal number of permits.
-pub(crate) struct Turns {
+pub(crate) struct FairSemaphore {
     /// Lets one caller at a time wait for the permits.
     order: Lane,
     pub(super) permits: Arc<Semaphore>,
     total: u32,
 }
 
-impl Turns {
+impl FairSemaphore {
     /// Creates a semaphore with `total` permits, and at least one.
-    pub(crate) fn new(total: usize) -> Turns {
+    pub(crate) fn new(total: usize) -> FairSemaphore {
         let total = u32::try_from(total).unwrap_or(u32::MAX).max(1);
-        Turns { order: Lane::new(1, 0), permits: Arc::new(Semaphore::new(total as usize)), total }
+        FairSemaphore {
+            order: Lane::new(1, 0),
+            permits: Arc::new(Semaphore::new(total as usize)),
+            total,
+        }
     }
 
     /// Waits for `count` permits, or for all permits if the semaphore has fewer.

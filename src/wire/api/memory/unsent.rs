@@ -1,4 +1,4 @@
-//! [`Unsent`]: counts the memory of a connection's unsent responses, for backpressure.
+//! [`UnsentBytes`]: counts the memory of a connection's unsent responses, for backpressure.
 //!
 //! A small response costs little, but a client that sends requests and never reads could
 //! have any number of them in memory. So their bytes are counted from when a response is
@@ -7,8 +7,8 @@
 //! not wait for it.
 //!
 //! The messages of a stream count once they are encoded. Streams with large messages count each
-//! message before building it ([`CountsAhead`]): otherwise thousands of streams that begin at once
-//! would all build a message.
+//! message before building it ([`ReservesOwnBytes`]): otherwise thousands of streams that begin at
+//! once would all build a message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,54 +20,54 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
-use super::budget::Share;
+use super::budget::BudgetShare;
 use super::chunks::CHUNK_BYTES;
-use super::intake::Intake;
-use super::pool::Pool;
+use super::intake::RequestLimiter;
+use super::pool::MemoryPool;
 use kat_core::budget;
 
 /// The unsent bytes that every connection may always have. h2 buffers as many for one stream, so
 /// with fewer, a long range response would delay the other requests of its connection.
-const FREE_BYTES: usize = 512 << 10;
+const ALLOWANCE_BYTES: usize = 512 << 10;
 /// The unsent bytes that every connection may always have under a memory limit, where a thousand
 /// connections may stop reading.
-const LIMITED_FREE_BYTES: usize = CHUNK_BYTES / 2;
+const LIMITED_ALLOWANCE_BYTES: usize = CHUNK_BYTES / 2;
 /// Beyond its own allowance, a connection's requests wait once its unsent bytes exceed a quarter of
 /// the remaining shared limit. So any number of clients that do not read leave memory for those
 /// that do.
-const REQUESTS_PART: usize = 4;
+const REQUEST_LIMIT_DIVISOR: usize = 4;
 /// Open streams wait only at half of the remaining shared limit, so that requests do not delay
 /// them.
-const STREAMS_PART: usize = 2;
+const STREAM_LIMIT_DIVISOR: usize = 2;
 /// The limit on the unsent bytes of all connections together, excluding each connection's
 /// allowance.
 const TOTAL_BYTES_MAX: usize = 128 << 20;
 
 /// Above this many unsent bytes on a connection, long ranges are read in small chunks.
-const LONG_PIECES_MAX: usize = 4 << 20;
+const LARGE_CHUNKS_UNSENT_BYTES_MAX: usize = 4 << 20;
 
 /// How often a waiting request checks whether other connections have freed memory.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a waiting stream checks for freed memory; there may be thousands of such streams.
-const STREAMS_LOOK_EVERY: Duration = Duration::from_secs(2);
+const STREAM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Marks the response of a stream that reserves its unsent bytes itself, before it builds each
-/// message (`Unsent::reserve`).
+/// message (`UnsentBytes::reserve`).
 #[derive(Clone, Copy)]
-pub(crate) struct CountsAhead;
+pub(crate) struct ReservesOwnBytes;
 
 /// The unsent bytes of all connections together, excluding each connection's allowance.
-pub(crate) struct Total {
+pub(crate) struct UnsentTotal {
     bytes: AtomicUsize,
     /// The pool that counts the connections' other memory; `None` without a memory limit.
-    pub(crate) pool: Option<Arc<Pool>>,
+    pub(crate) pool: Option<Arc<MemoryPool>>,
 }
 
 /// Counts the response bytes that one connection has not yet written to its socket.
-pub(crate) struct Unsent {
+pub(crate) struct UnsentBytes {
     /// The limiter of the connection's request memory; `None` without a memory limit.
-    pub(crate) intake: Option<Arc<Intake>>,
-    total: Arc<Total>,
+    pub(crate) intake: Option<Arc<RequestLimiter>>,
+    total: Arc<UnsentTotal>,
     free_bytes: usize,
     bytes: AtomicUsize,
     /// The number of requests that wait for the client to read. The first of them holds the `queue`
@@ -80,12 +80,16 @@ pub(crate) struct Unsent {
     has_waiting_streams: AtomicBool,
 }
 
-impl Unsent {
+impl UnsentBytes {
     /// Creates the counter of a new connection.
-    pub(crate) fn new(total: Arc<Total>) -> Arc<Unsent> {
-        Arc::new(Unsent {
-            free_bytes: if total.pool.is_some() { LIMITED_FREE_BYTES } else { FREE_BYTES },
-            intake: total.pool.as_ref().map(Intake::new),
+    pub(crate) fn new(total: Arc<UnsentTotal>) -> Arc<UnsentBytes> {
+        Arc::new(UnsentBytes {
+            free_bytes: if total.pool.is_some() {
+                LIMITED_ALLOWANCE_BYTES
+            } else {
+                ALLOWANCE_BYTES
+            },
+            intake: total.pool.as_ref().map(RequestLimiter::new),
             total,
             bytes: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
@@ -99,7 +103,7 @@ impl Unsent {
     /// Waits until the client has read enough of the earlier responses. A call that then waits for
     /// something else must call this again before it builds its response; otherwise thousands of
     /// calls that waited together would build their responses at once.
-    pub(crate) async fn has_room(&self) {
+    pub(crate) async fn await_room(&self) {
         if self.waiting.load(Ordering::Relaxed) > 0 || self.is_backed_up() {
             // Boxed, so that other calls do not carry its state.
             Box::pin(self.wait_for_room()).await;
@@ -108,19 +112,19 @@ impl Unsent {
 
     /// Whether new requests must wait until the client has read more responses.
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.is_full(REQUESTS_PART)
+        self.is_full(REQUEST_LIMIT_DIVISOR)
     }
 
     async fn wait_for_room(&self) {
-        let _place = Place::take(&self.waiting);
+        let _place = WaiterGuard::take(&self.waiting);
         let _first = self.queue.lock().await;
-        while self.is_full(REQUESTS_PART) {
-            timeout(LOOK_EVERY, self.room.notified()).await.unwrap_or(());
+        while self.is_full(REQUEST_LIMIT_DIVISOR) {
+            timeout(REQUEST_POLL_INTERVAL, self.room.notified()).await.unwrap_or(());
         }
     }
 
     /// The counter of the connection on which a tonic request came.
-    pub(crate) fn of<T>(request: &tonic::Request<T>) -> Option<Arc<Unsent>> {
+    pub(crate) fn of<T>(request: &tonic::Request<T>) -> Option<Arc<UnsentBytes>> {
         request.extensions().get().cloned()
     }
 
@@ -139,21 +143,22 @@ impl Unsent {
 
     /// Whether a long range should be read in small chunks, because this or other connections have
     /// many unsent bytes.
-    pub(crate) fn wants_short_pieces(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > LONG_PIECES_MAX || self.is_full(REQUESTS_PART)
+    pub(crate) fn wants_small_chunks(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) > LARGE_CHUNKS_UNSENT_BYTES_MAX
+            || self.is_full(REQUEST_LIMIT_DIVISOR)
     }
 
     /// Polls until an open stream may send more. `place` keeps the stream's wait between polls.
     pub(crate) fn poll_stream_room(
         &self,
         cx: &mut Context<'_>,
-        place: &mut Option<Queued>,
+        place: &mut Option<StreamWait>,
     ) -> Poll<()> {
-        while self.is_full(STREAMS_PART) {
+        while self.is_full(STREAM_LIMIT_DIVISOR) {
             let Some(queued) = place else {
                 let room = Arc::clone(&self.stream_room).notified_owned();
                 self.has_waiting_streams.store(true, Ordering::SeqCst);
-                let queued = async { timeout(STREAMS_LOOK_EVERY, room).await.unwrap_or(()) };
+                let queued = async { timeout(STREAM_POLL_INTERVAL, room).await.unwrap_or(()) };
                 *place = Some(Box::pin(queued));
                 // Bytes that were sent in the meantime have woken no stream: check again.
                 continue;
@@ -169,16 +174,16 @@ impl Unsent {
 
     /// Waits until an open stream may build a message of at most `bytes_max` bytes, and counts
     /// those bytes as unsent from then on.
-    pub(crate) async fn reserve(self: &Arc<Unsent>, bytes_max: usize) -> Claim {
+    pub(crate) async fn reserve(self: &Arc<UnsentBytes>, bytes_max: usize) -> UnsentClaim {
         let mut place = None;
         poll_fn(|cx| self.poll_stream_room(cx, &mut place)).await;
         self.claim(bytes_max)
     }
 
     /// Counts `bytes` bytes as unsent until the returned claim is dropped.
-    pub(crate) fn claim(self: &Arc<Unsent>, bytes: usize) -> Claim {
+    pub(crate) fn claim(self: &Arc<UnsentBytes>, bytes: usize) -> UnsentClaim {
         self.add(bytes);
-        Claim { unsent: Arc::clone(self), bytes }
+        UnsentClaim { unsent: Arc::clone(self), bytes }
     }
 
     fn add(&self, bytes: usize) {
@@ -195,12 +200,12 @@ impl Unsent {
         if beyond > 0 {
             self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);
         }
-        if self.waiting.load(Ordering::Relaxed) > 0 && !self.is_full(REQUESTS_PART) {
+        if self.waiting.load(Ordering::Relaxed) > 0 && !self.is_full(REQUEST_LIMIT_DIVISOR) {
             self.room.notify_one();
         }
         // Wake all waiting streams once, not for each chunk that is sent.
         if self.has_waiting_streams.load(Ordering::SeqCst)
-            && !self.is_full(REQUESTS_PART)
+            && !self.is_full(REQUEST_LIMIT_DIVISOR)
             && self.has_waiting_streams.swap(false, Ordering::SeqCst)
         {
             self.stream_room.notify_waiters();
@@ -210,51 +215,54 @@ impl Unsent {
 
 /// Waits until the client has read enough of the earlier responses. A response with a share
 /// of the budget does not wait here: other calls wait for that share.
-pub(crate) async fn wait_unless_reserved(unsent: Option<&Unsent>, share: &Option<Share>) {
+pub(crate) async fn wait_unless_reserved(
+    unsent: Option<&UnsentBytes>,
+    share: &Option<BudgetShare>,
+) {
     if let (Some(unsent), None) = (unsent, share) {
-        unsent.has_room().await;
+        unsent.await_room().await;
     }
 }
 
-impl Default for Total {
-    fn default() -> Total {
-        let pool = budget::limit().map(Pool::new);
-        Total { bytes: AtomicUsize::new(0), pool }
+impl Default for UnsentTotal {
+    fn default() -> UnsentTotal {
+        let pool = budget::limit().map(MemoryPool::new);
+        UnsentTotal { bytes: AtomicUsize::new(0), pool }
     }
 }
 
-impl Total {
+impl UnsentTotal {
     fn bytes_left(&self) -> usize {
         budget::scaled(TOTAL_BYTES_MAX).saturating_sub(self.bytes.load(Ordering::Relaxed))
     }
 }
 
 /// The pending wait of an open stream whose connection has too many unsent bytes.
-pub(crate) type Queued = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(crate) type StreamWait = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Counts a request as waiting, until it is dropped.
-struct Place<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl Place<'_> {
-    fn take(waiting: &AtomicUsize) -> Place<'_> {
+impl WaiterGuard<'_> {
+    fn take(waiting: &AtomicUsize) -> WaiterGuard<'_> {
         waiting.fetch_add(1, Ordering::Relaxed);
-        Place(waiting)
+        WaiterGuard(waiting)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A guard that counts bytes as unsent on their connection until it is dropped.
-pub(crate) struct Claim {
-    unsent: Arc<Unsent>,
+pub(crate) struct UnsentClaim {
+    unsent: Arc<UnsentBytes>,
     bytes: usize,
 }
 
-impl Claim {
+impl UnsentClaim {
     /// Whether the claim has no bytes left.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
@@ -262,15 +270,15 @@ impl Claim {
 
     /// Splits off a claim of `bytes` bytes. If this claim has fewer, the difference is newly
     /// counted.
-    pub(crate) fn take(&mut self, bytes: usize) -> Claim {
+    pub(crate) fn take(&mut self, bytes: usize) -> UnsentClaim {
         let missing = bytes.saturating_sub(self.bytes);
         self.unsent.add(missing);
         self.bytes = self.bytes + missing - bytes;
-        Claim { unsent: Arc::clone(&self.unsent), bytes }
+        UnsentClaim { unsent: Arc::clone(&self.unsent), bytes }
     }
 }
 
-impl Drop for Claim {
+impl Drop for UnsentClaim {
     fn drop(&mut self) {
         if self.bytes > 0 {
             self.unsent.subtract(self.bytes);
@@ -288,9 +296,9 @@ mod tests {
     use super::*;
 
     /// Claims bytes until there is no room for more.
-    fn fill(unsent: &Arc<Unsent>) -> Vec<Claim> {
+    fn fill(unsent: &Arc<UnsentBytes>) -> Vec<UnsentClaim> {
         let mut unread = Vec::new();
-        while unsent.has_room().now_or_never().is_some() {
+        while unsent.await_room().now_or_never().is_some() {
             unread.push(unsent.claim(64 << 10));
         }
         unread
@@ -298,19 +306,19 @@ mod tests {
 
     #[tokio::test]
     async fn requests_wait_until_their_own_client_has_read() {
-        let total = Arc::<Total>::default();
-        let [unread_connection, other] = [(); 2].map(|()| Unsent::new(Arc::clone(&total)));
+        let total = Arc::<UnsentTotal>::default();
+        let [unread_connection, other] = [(); 2].map(|()| UnsentBytes::new(Arc::clone(&total)));
         let mut unread = fill(&unread_connection);
         assert!((25 << 20..27 << 20).contains(&unread_connection.bytes.load(Ordering::Relaxed)));
-        assert!(other.has_room().now_or_never().is_some());
-        let all = join_all((0..1000).map(|_| unread_connection.has_room()));
+        assert!(other.await_room().now_or_never().is_some());
+        let all = join_all((0..1000).map(|_| unread_connection.await_room()));
         tokio::join!(all, async { unread.truncate(100) });
         assert_eq!(unread_connection.waiting.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
     async fn streams_wait_later_than_requests() {
-        let unsent = Unsent::new(Arc::default());
+        let unsent = UnsentBytes::new(Arc::default());
         let mut place = None;
         let mut cx = Context::from_waker(Waker::noop());
         let mut unread = fill(&unsent);
@@ -326,7 +334,7 @@ mod tests {
     #[tokio::test]
     async fn streams_that_count_ahead_do_not_make_their_messages_all_at_once() {
         const MESSAGE_BYTES: usize = 4 << 20;
-        let unsent = Unsent::new(Arc::default());
+        let unsent = UnsentBytes::new(Arc::default());
         let making = &AtomicUsize::new(0);
         let all = join_all((0..1000).map(|_| async {
             let message = unsent.reserve(MESSAGE_BYTES).await;
@@ -341,14 +349,14 @@ mod tests {
 
     #[tokio::test]
     async fn clients_that_do_not_read_leave_room_for_others() {
-        let total = Arc::<Total>::default();
-        let connections: Vec<_> = (0..40).map(|_| Unsent::new(Arc::clone(&total))).collect();
+        let total = Arc::<UnsentTotal>::default();
+        let connections: Vec<_> = (0..40).map(|_| UnsentBytes::new(Arc::clone(&total))).collect();
         let mut unread: Vec<_> = connections.iter().map(fill).collect();
         let last = connections.last().unwrap();
-        assert!(last.bytes.load(Ordering::Relaxed) > FREE_BYTES);
+        assert!(last.bytes.load(Ordering::Relaxed) > ALLOWANCE_BYTES);
         assert!(total.bytes_left() > 0);
         // Other clients free memory for it, though its own client has read nothing.
-        tokio::join!(last.has_room(), async { unread.truncate(39) });
+        tokio::join!(last.await_room(), async { unread.truncate(39) });
         unread.clear();
         assert_eq!(total.bytes_left(), TOTAL_BYTES_MAX);
     }

@@ -1,4 +1,4 @@
-//! [`Calls`]: all gRPC methods by their path, with their metrics.
+//! [`MethodMetricsTable`]: all gRPC methods by their path, with their metrics.
 //!
 //! The counters of a method are looked up once, at the start, under the names that etcd's
 //! dashboards use. During a call they only have to be increased.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use prometheus::{DEFAULT_BUCKETS, Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};
 
-use crate::api::methods::{self, Direct, Kind, METHODS, Method};
+use crate::api::methods::{self, DirectMethod, Kind, METHODS, Method};
 use kat_core::replica::families::{bucket_counts, counters, doubling, histograms};
 
 /// The names of gRPC's codes in metrics, by number.
@@ -34,7 +34,7 @@ const CODES: [&str; 17] = [
 
 /// A gRPC method with its metrics.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct MethodMetrics {
     /// The method's path, streaming kind and message types.
     pub(crate) method: &'static Method,
     /// Calls that have begun.
@@ -50,9 +50,9 @@ pub(crate) struct Call {
     open_seconds: Option<Histogram>,
 }
 
-impl Call {
+impl MethodMetrics {
     /// Counts a call that ended with this code.
-    pub(crate) fn ended(&self, code: tonic::Code) {
+    pub(crate) fn count_ended(&self, code: tonic::Code) {
         let at = usize::try_from(code as i32).unwrap_or(0);
         self.handled[at].inc();
     }
@@ -63,12 +63,12 @@ impl Call {
     }
 
     /// Whether the method has the `grpc_server_handling_seconds` histogram of extensive metrics.
-    pub(crate) fn is_measured(&self) -> bool {
+    pub(crate) fn measures_open_time(&self) -> bool {
         self.open_seconds.is_some()
     }
 
     /// Adds the time for which a call was open.
-    pub(crate) fn was_open(&self, duration: Duration) {
+    pub(crate) fn observe_open_time(&self, duration: Duration) {
         if let Some(seconds) = &self.open_seconds {
             seconds.observe(duration.as_secs_f64());
         }
@@ -76,7 +76,7 @@ impl Call {
 
     /// Adds the duration of a call. As in etcd, a write is a success once it was applied,
     /// even if its result is an error. Calls that are refused before that are not measured.
-    pub(crate) fn took(&self, duration: Duration, code: tonic::Code) {
+    pub(crate) fn observe_latency(&self, duration: Duration, code: tonic::Code) {
         use tonic::Code::{
             Cancelled, DeadlineExceeded, Internal, InvalidArgument, Ok, Unauthenticated,
             Unavailable, Unknown,
@@ -85,7 +85,7 @@ impl Call {
             Ok => true,
             InvalidArgument | Unauthenticated => return,
             Unavailable | DeadlineExceeded | Cancelled | Internal | Unknown => false,
-            _ => self.method.direct != Some(Direct::Range),
+            _ => self.method.direct != Some(DirectMethod::Range),
         };
         for seconds in &self.seconds {
             seconds[usize::from(is_success)].observe(duration.as_secs_f64());
@@ -94,40 +94,40 @@ impl Call {
 }
 
 /// The metrics of all gRPC methods, looked up by path.
-pub(crate) struct Calls(Vec<Arc<Call>>);
+pub(crate) struct MethodMetricsTable(Vec<Arc<MethodMetrics>>);
 
 /// The result of looking up a path.
-pub(crate) enum Found<'a> {
+pub(crate) enum MethodLookup<'a> {
     /// The method exists; the field holds its metrics.
-    Call(&'a Arc<Call>),
+    Call(&'a Arc<MethodMetrics>),
     /// The service exists, the method does not.
     Service,
     /// The service does not exist.
     Nothing,
 }
 
-impl Calls {
+impl MethodMetricsTable {
     /// Registers the metrics of all methods.
-    pub(crate) fn new(registry: &Registry, is_extensive: bool) -> Calls {
-        let counts = Counts::new(registry, is_extensive);
-        Calls(METHODS.iter().map(|method| Arc::new(counts.call(method))).collect())
+    pub(crate) fn new(registry: &Registry, is_extensive: bool) -> MethodMetricsTable {
+        let counts = CallFamilies::new(registry, is_extensive);
+        MethodMetricsTable(METHODS.iter().map(|method| Arc::new(counts.call(method))).collect())
     }
 
     /// Looks up the method of a path.
-    pub(crate) fn find(&self, path: &str) -> Found<'_> {
+    pub(crate) fn find(&self, path: &str) -> MethodLookup<'_> {
         if let Some(call) = self.0.iter().find(|call| call.method.path.path() == path) {
-            return Found::Call(call);
+            return MethodLookup::Call(call);
         }
         let service = methods::split(path).map(|(service, _)| service);
         let is_known = self.0.iter().any(|call| Some(call.method.names().0) == service);
-        if is_known { Found::Service } else { Found::Nothing }
+        if is_known { MethodLookup::Service } else { MethodLookup::Nothing }
     }
 
     /// Returns the combined latency histogram of these methods, as upper bounds in seconds with
     /// cumulative counts. Range has two histograms; the finer one is used.
-    pub(crate) fn times(&self, methods: &[Direct]) -> Vec<(f64, u64)> {
+    pub(crate) fn latency_buckets(&self, methods: &[DirectMethod]) -> Vec<(f64, u64)> {
         let is_wanted =
-            |call: &&Arc<Call>| call.method.direct.is_some_and(|it| methods.contains(&it));
+            |call: &&Arc<MethodMetrics>| call.method.direct.is_some_and(|it| methods.contains(&it));
         let mut sums: Vec<(f64, u64)> = Vec::new();
         for seconds in self.0.iter().filter(is_wanted).filter_map(|it| it.seconds.last()).flatten()
         {
@@ -139,10 +139,10 @@ impl Calls {
     }
 
     /// Returns the metrics of the method at `path`. Panics if there is no such method.
-    pub(crate) fn get(&self, path: &str) -> Arc<Call> {
+    pub(crate) fn get(&self, path: &str) -> Arc<MethodMetrics> {
         match self.find(path) {
-            Found::Call(call) => Arc::clone(call),
-            Found::Service | Found::Nothing => panic!("{path} is not a method"),
+            MethodLookup::Call(call) => Arc::clone(call),
+            MethodLookup::Service | MethodLookup::Nothing => panic!("{path} is not a method"),
         }
     }
 }
@@ -157,7 +157,7 @@ fn is_timed(method: &Method) -> bool {
 }
 
 /// The Prometheus families from which each method's metrics are taken.
-struct Counts {
+struct CallFamilies {
     started: IntCounterVec,
     received: IntCounterVec,
     sent: IntCounterVec,
@@ -167,12 +167,12 @@ struct Counts {
     open_seconds: Option<HistogramVec>,
 }
 
-impl Counts {
-    fn new(registry: &Registry, is_extensive: bool) -> Counts {
+impl CallFamilies {
+    fn new(registry: &Registry, is_extensive: bool) -> CallFamilies {
         const LABELS: &[&str] = &["grpc_type", "grpc_service", "grpc_method"];
         const WITH_CODE: &[&str] = &["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let count = |name, help| counters(registry, name, help, LABELS);
-        Counts {
+        CallFamilies {
             started: count("grpc_server_started_total", "gRPC calls that were started."),
             received: count("grpc_server_msg_received_total", "Messages received in gRPC calls."),
             sent: count("grpc_server_msg_sent_total", "Messages sent in gRPC calls."),
@@ -203,7 +203,7 @@ impl Counts {
         }
     }
 
-    fn call(&self, method: &'static Method) -> Call {
+    fn call(&self, method: &'static Method) -> MethodMetrics {
         let grpc_type = match method.kind {
             Kind::Unary => "unary",
             Kind::ServerStream => "server_stream",
@@ -221,11 +221,11 @@ impl Counts {
             let by = |success: &str| self.seconds.with_label_values(&[request, success]);
             seconds.push(["false", "true"].map(by));
         }
-        if method.direct == Some(Direct::Range) {
+        if method.direct == Some(DirectMethod::Range) {
             let by = |success: &str| self.range_seconds.with_label_values(&[success]);
             seconds.push(["false", "true"].map(by));
         }
-        Call {
+        MethodMetrics {
             method,
             started: self.started.with_label_values(&labels),
             received: self.received.with_label_values(&labels),
@@ -246,8 +246,8 @@ mod tests {
     #[test]
     fn every_call_is_counted_from_zero_with_every_code() {
         let registry = Registry::new();
-        let calls = Calls::new(&registry, false);
-        calls.get("/etcdserverpb.Watch/Watch").ended(tonic::Code::Unavailable);
+        let calls = MethodMetricsTable::new(&registry, false);
+        calls.get("/etcdserverpb.Watch/Watch").count_ended(tonic::Code::Unavailable);
         let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
         let series = |name: &str| text.lines().filter(|line| line.starts_with(name)).count();
         assert_eq!(series("grpc_server_started_total{"), METHODS.len());
@@ -265,11 +265,11 @@ mod tests {
     fn a_write_that_was_applied_is_a_success() {
         use tonic::Code;
         let registry = Registry::new();
-        let calls = Calls::new(&registry, false);
+        let calls = MethodMetricsTable::new(&registry, false);
         let codes = [Code::Ok, Code::NotFound, Code::InvalidArgument, Code::Unavailable];
         for path in ["/etcdserverpb.Lease/LeaseRevoke", "/etcdserverpb.KV/Range"] {
             for code in codes {
-                calls.get(path).took(Duration::from_millis(1), code);
+                calls.get(path).observe_latency(Duration::from_millis(1), code);
             }
         }
         let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
@@ -285,16 +285,16 @@ mod tests {
 
     #[test]
     fn unknown_services_and_methods_are_different_errors() {
-        let calls = Calls::new(&Registry::new(), false);
-        let Found::Call(call) = calls.find("/etcdserverpb.KV/RangeStream") else {
+        let calls = MethodMetricsTable::new(&Registry::new(), false);
+        let MethodLookup::Call(call) = calls.find("/etcdserverpb.KV/RangeStream") else {
             panic!("not found");
         };
         assert_eq!(call.method.kind, Kind::ServerStream);
-        assert!(matches!(calls.find("/etcdserverpb.KV/Rang"), Found::Service));
-        assert!(matches!(calls.find("/etcdserverpb.KV/"), Found::Service));
+        assert!(matches!(calls.find("/etcdserverpb.KV/Rang"), MethodLookup::Service));
+        assert!(matches!(calls.find("/etcdserverpb.KV/"), MethodLookup::Service));
         let wrong = ["/etcdserverpb.K/Range", "/etcdserverpb.KV/Range/x", "", "/", "//", "/KV"];
         for path in wrong {
-            assert!(matches!(calls.find(path), Found::Nothing), "{path}");
+            assert!(matches!(calls.find(path), MethodLookup::Nothing), "{path}");
         }
     }
 }

@@ -11,10 +11,10 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::AlarmType;
 
 /// Collects the current metrics of the replica, the store, the features, memory and the machine.
-pub(crate) fn take(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily> {
+pub(crate) fn collect_gauges(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily> {
     let mut families = counted_by_the_replica(replica);
-    families.extend(standing(replica));
-    families.extend(contents(replica));
+    families.extend(raft_metrics(replica));
+    families.extend(store_metrics(replica));
     families.extend(identity(replica));
     families.extend(feature_states(features));
     families.extend(memory(replica));
@@ -35,7 +35,7 @@ fn counted_by_the_replica(replica: &Replica) -> Vec<MetricFamily> {
 }
 
 /// The raft state of this member.
-fn standing(replica: &Replica) -> Vec<MetricFamily> {
+fn raft_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let standing = replica.status();
     let is_learner = replica.reader().is_learner(replica.identity().member);
     let pending = u64::try_from(replica.pending()).unwrap_or(u64::MAX);
@@ -66,7 +66,7 @@ fn standing(replica: &Replica) -> Vec<MetricFamily> {
 }
 
 /// The state of the store.
-fn contents(replica: &Replica) -> Vec<MetricFamily> {
+fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let reader = replica.reader();
     let sizes = reader.sizes();
     let (watchers, streams) = replica.watchers();

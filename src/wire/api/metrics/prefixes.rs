@@ -3,16 +3,16 @@
 use prometheus::proto::{MetricFamily, MetricType};
 
 use super::gauges::{family, metric};
-use kat_core::store::{QuotaState, Reader, Sums, key_text};
+use kat_core::store::{QuotaState, RangeSize, Reader, key_text};
 
 /// How many of the largest prefixes are exported as metrics.
-const LARGEST: usize = 20;
-const CLOSED: &str = "kat_prefix_closed";
+const EXPORTED_PREFIXES_MAX: usize = 20;
+const PREFIX_CLOSED_METRIC: &str = "kat_prefix_closed";
 const CLOSED_HELP: &str = "Whether a prefix takes no new keys.";
 
 /// Collects the metrics of prefix sizes and quotas. Unless `may_name` is set, it hides the
 /// prefixes, and reports only whether any prefix refuses new keys.
-pub(crate) fn take(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
+pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
     let quotas = reader.prefix_quotas();
     let mut families = Vec::new();
     if may_name {
@@ -21,7 +21,7 @@ pub(crate) fn take(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
     }
     if !may_name || quotas.is_empty() {
         let any = metric(&[("prefix", String::new())], quotas.iter().any(QuotaState::is_closed));
-        families.push(family(CLOSED, CLOSED_HELP, MetricType::GAUGE, vec![any]));
+        families.push(family(PREFIX_CLOSED_METRIC, CLOSED_HELP, MetricType::GAUGE, vec![any]));
     }
     families
 }
@@ -29,8 +29,8 @@ pub(crate) fn take(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
 fn sizes(reader: &Reader) -> [MetricFamily; 3] {
     let mut rows = reader.list_prefixes(&[]).rows;
     rows.retain(|row| !row.is_key);
-    rows.truncate(LARGEST);
-    let of = |name, help, value: fn(Sums) -> u64| {
+    rows.truncate(EXPORTED_PREFIXES_MAX);
+    let of = |name, help, value: fn(RangeSize) -> u64| {
         let series =
             rows.iter().map(|row| metric(&[("prefix", key_text(&row.prefix))], value(row.sums)));
         family(name, help, MetricType::GAUGE, series.collect())
@@ -67,6 +67,6 @@ fn limits(quotas: &[QuotaState]) -> [MetricFamily; 3] {
             "Size of the current keys in a prefix that has a quota.",
             |it| it.live,
         ),
-        of(CLOSED, CLOSED_HELP, |it| it.is_closed().into()),
+        of(PREFIX_CLOSED_METRIC, CLOSED_HELP, |it| it.is_closed().into()),
     ]
 }

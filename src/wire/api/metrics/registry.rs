@@ -12,7 +12,7 @@ use prometheus::{
 };
 
 use crate::api::methods::Kind;
-use crate::api::metrics::calls::Calls;
+use crate::api::metrics::calls::MethodMetricsTable;
 use crate::api::metrics::{gauges, unmeasured};
 use crate::api::options::Options;
 use kat_core::replica::Replica;
@@ -30,7 +30,7 @@ const VERSION_BYTES_MAX: usize = 64;
 pub(crate) struct Metrics {
     registry: Registry,
     /// The metrics of each gRPC method.
-    pub(crate) calls: Calls,
+    pub(crate) calls: MethodMetricsTable,
     clients: IntCounterVec,
     versions: Mutex<BTreeSet<String>>,
     /// Bytes of the gRPC messages that were received.
@@ -95,7 +95,7 @@ impl Metrics {
     /// Registers all metrics.
     pub(crate) fn new(options: &Options) -> Metrics {
         let registry = Registry::new();
-        let calls = Calls::new(&registry, options.is_extensive);
+        let calls = MethodMetricsTable::new(&registry, options.is_extensive);
         let on = &registry;
         let process = prometheus::process_collector::ProcessCollector::for_self();
         registry.register(Box::new(process)).expect("no other has these names");
@@ -187,8 +187,8 @@ impl Metrics {
         for (name, help, value) in self.sources.read().iter().flat_map(|read| read()) {
             families.push(gauges::gauge(name, help, value));
         }
-        families.extend(gauges::take(replica, &options.features));
-        families.extend(unmeasured::take());
+        families.extend(gauges::collect_gauges(replica, &options.features));
+        families.extend(unmeasured::zero_metrics());
         families.sort_by(|a, b| a.name().cmp(b.name()));
         TextEncoder::new().encode_to_string(&families).expect("every family has a metric")
     }

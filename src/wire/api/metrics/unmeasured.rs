@@ -80,7 +80,7 @@ const NAMES: &[(MetricType, &[&str])] = &[
 ];
 
 /// Returns all metrics that are exported as a constant zero.
-pub(super) fn take() -> impl Iterator<Item = MetricFamily> {
+pub(super) fn zero_metrics() -> impl Iterator<Item = MetricFamily> {
     let of_type = |(kind, names): &'static (MetricType, &'static [&'static str])| {
         names.iter().map(move |name| family(name, *kind))
     };
@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn every_type_is_written_with_a_zero() {
-        let text = TextEncoder::new().encode_to_string(&take().collect::<Vec<_>>()).unwrap();
+        let text =
+            TextEncoder::new().encode_to_string(&zero_metrics().collect::<Vec<_>>()).unwrap();
         for line in [
             "go_threads 0",
             "go_memstats_frees_total 0",

@@ -1,4 +1,4 @@
-//! [`Advertised`]: the member list that a gRPC proxy gives its clients, which names proxies.
+//! [`ProxyMemberList`]: the member list that a gRPC proxy gives its clients, which names proxies.
 //!
 //! Clients that follow the member list, such as Go's with `AutoSyncInterval`, may be unable to
 //! reach the members. Proxies that share a prefix register under it and list each other. The keys
@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 
-use crate::net::forwarder::{Forwarder, in_time};
+use crate::net::forwarder::{Forwarder, with_call_timeout};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_client::KvClient;
 use kat_proto::etcdserverpb::lease_client::LeaseClient;
@@ -30,7 +30,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The member list that a gRPC proxy advertises: its own URL, and those of other registered
 /// proxies.
-pub struct Advertised {
+pub struct ProxyMemberList {
     url: String,
     /// The name of this machine.
     name: String,
@@ -44,10 +44,10 @@ pub struct Registry {
     pub ttl_seconds: i64,
 }
 
-impl Advertised {
-    pub fn new(url: &str, registry: Option<Registry>) -> Advertised {
+impl ProxyMemberList {
+    pub fn new(url: &str, registry: Option<Registry>) -> ProxyMemberList {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        Advertised { url: url.to_owned(), name, registry, registered: Mutex::default() }
+        ProxyMemberList { url: url.to_owned(), name, registry, registered: Mutex::default() }
     }
 
     /// Responds to a call of `MemberList`.
@@ -71,7 +71,7 @@ impl Advertised {
         let staying = async {
             let mut logged = None;
             loop {
-                let why = self.stay(registry, forwarder, &mut lease).await.err();
+                let why = self.keep_registered(registry, forwarder, &mut lease).await.err();
                 let why = why.map(|why| why.message().to_owned());
                 if why != logged {
                     tracing::warn!(why, "cannot register the proxy");
@@ -90,7 +90,7 @@ impl Advertised {
     }
 
     /// Renews the registration through one member, until a call fails.
-    async fn stay(
+    async fn keep_registered(
         &self,
         registry: &Registry,
         forwarder: &Forwarder,
@@ -101,17 +101,17 @@ impl Advertised {
         let Registry { prefix, ttl_seconds } = registry;
         let (own, mut is_listed) = (format!("{prefix}/{}", self.url), false);
         loop {
-            let id = in_time(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
+            let id = with_call_timeout(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
             if lease.replace(id) != Some(id) || !is_listed {
                 let (key, value) = (own.clone().into(), encode(&self.name, &self.url).into());
                 let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
-                in_time(keys.put(put)).await?;
+                with_call_timeout(keys.put(put)).await?;
                 tracing::info!(addr = self.url, "registered session with lease");
             }
             // `0` follows `/`.
             let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
             let range = pb::RangeRequest { key, range_end, ..Default::default() };
-            let found = in_time(keys.range(range)).await?.into_inner().kvs;
+            let found = with_call_timeout(keys.range(range)).await?.into_inner().kvs;
             is_listed = found.iter().any(|found| found.key == own.as_bytes());
             *self.registered.lock() = found.iter().filter_map(|it| decode(&it.value)).collect();
             sleep(REFRESH_EVERY).await;

@@ -6,6 +6,6 @@
 mod advertise;
 mod serve;
 
-pub use self::advertise::{Advertised, Registry};
+pub use self::advertise::{ProxyMemberList, Registry};
 pub use self::serve::serve_proxy_as;
 pub use self::serve::{Upstream, serve_proxy};

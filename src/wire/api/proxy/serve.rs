@@ -17,7 +17,7 @@ use http::header::CONTENT_TYPE;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::advertise::Advertised;
+use super::advertise::ProxyMemberList;
 use crate::api::listen::http_server::serve_calls;
 use crate::api::listen::listener::Listener;
 use crate::net::forwarder::Forwarder;
@@ -47,7 +47,7 @@ pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: Cancellat
 pub fn serve_proxy_as(
     listener: Listener,
     upstream: Upstream,
-    advertised: Option<Advertised>,
+    advertised: Option<ProxyMemberList>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -80,7 +80,7 @@ pub fn serve_proxy_as(
 async fn update(forwarder: &Forwarder, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
-        match forwarder.update().await {
+        match forwarder.refresh_endpoints().await {
             Ok(Some(endpoints)) => tracing::info!(?endpoints, "the member list changed"),
             Ok(None) => {}
             Err(why) => tracing::warn!(why = why.message(), "cannot fetch the member list"),

@@ -17,7 +17,7 @@ use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, unexpected_reply};
 use crate::api::options::TokenKind;
-use crate::api::services::known_passwords::KnownPasswords;
+use crate::api::services::known_passwords::PasswordCache;
 use crate::api::services::password_queue::PasswordQueue;
 use crate::api::status::{self, Refusal};
 use crate::api::tokens::jwt::{self, TokenContent};
@@ -41,7 +41,7 @@ const PREFIX_LETTERS: usize = 16;
 pub(crate) struct AuthService {
     member: Arc<Member>,
     turns: PasswordQueue,
-    known: Arc<KnownPasswords>,
+    known: Arc<PasswordCache>,
 }
 
 /// Returns the number of the connection on which a request arrived.
@@ -54,7 +54,7 @@ type ServiceResult<T> = Result<Response<T>, Status>;
 impl AuthService {
     /// The service of this member.
     pub(crate) fn new(member: Arc<Member>) -> AuthService {
-        AuthService { member, turns: PasswordQueue::new(), known: Arc::new(KnownPasswords::new()) }
+        AuthService { member, turns: PasswordQueue::new(), known: Arc::new(PasswordCache::new()) }
     }
 
     /// Proposes a change of users, roles or the auth state; returns the header of the response.
@@ -119,7 +119,7 @@ impl AuthService {
             .map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn is_right(
+    async fn verify_password(
         &self,
         name: &str,
         connection: ConnectionNumber,
@@ -148,8 +148,8 @@ impl AuthService {
     }
 
     /// Issues a token for a user whose password was correct at `auth_revision`. `password` is the
-    /// fingerprint of the password's hash (`jwt::mark`). Returns `None` if users or roles have
-    /// changed since.
+    /// fingerprint of the password's hash (`jwt::password_fingerprint`). Returns `None` if users or
+    /// roles have changed since.
     async fn log_in(
         &self,
         name: &str,
@@ -185,7 +185,7 @@ impl AuthService {
 
 /// Truncates a password to the bytes that bcrypt compares, so that the rest is freed before the
 /// caller waits in the password queue.
-fn compared(password: String) -> Vec<u8> {
+fn truncate_password(password: String) -> Vec<u8> {
     let mut compared = password.into_bytes();
     compared.truncate(PASSWORD_BYTES_MAX);
     compared.shrink_to_fit();
@@ -249,12 +249,12 @@ serve! {
             let is_command = request.metadata().contains_key("kat-command");
             let tally = SharedTally::of(&request);
             let pb::AuthenticateRequest { name, password } = request.into_inner();
-            let password = compared(password);
+            let password = truncate_password(password);
             self.member.replica.linearize().await?;
             loop {
                 let (hash, auth_revision) = self.member.reader().password_of(&name)?;
-                let mark = jwt::mark(&hash);
-                if !self.is_right(&name, connection, password.clone(), hash).await? {
+                let mark = jwt::password_fingerprint(&hash);
+                if !self.verify_password(&name, connection, password.clone(), hash).await? {
                     return Err(status::AUTH_FAILED.into());
                 }
                 if let Some(response) = self.log_in(&name, mark, auth_revision).await? {
@@ -370,8 +370,8 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_long_password_is_freed() {
-        assert_eq!(compared("secret".to_owned()), b"secret");
-        let long = compared("ä".repeat(1 << 20));
+        assert_eq!(truncate_password("secret".to_owned()), b"secret");
+        let long = truncate_password("ä".repeat(1 << 20));
         assert_eq!((long.len(), long.capacity()), (PASSWORD_BYTES_MAX, PASSWORD_BYTES_MAX));
         let hash = bcrypt::hash("ä".repeat(36), 4).unwrap();
         assert!(bcrypt::verify(long, &hash).unwrap());

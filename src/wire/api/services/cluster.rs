@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tonic::{Request, Response, Status};
 
-use crate::api::client::{Credentials, Plaintext};
+use crate::api::client::{Credentials, PlaintextCallMarker};
 use crate::api::member::{Member, expect_reply};
-use crate::api::services::quorum::{Connection, Quorum};
+use crate::api::services::quorum::{Connection, QuorumCheck};
 use crate::api::services::{leader, validate};
 use crate::api::status::{self, Refusal};
 use kat_core::replica::{Failure, Unavailable};
@@ -25,7 +25,7 @@ use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The fraction of the leader's log, in tenths, that a learner needs for its promotion.
-const READY_TENTHS: u64 = 9;
+const PROMOTION_PROGRESS_TENTHS_MIN: u64 = 9;
 
 /// How long a promotion waits for a learner that is not ready. A learner may serve clients before
 /// the leader has connected to it or has its acknowledgements, and scripts promote it at once.
@@ -104,7 +104,7 @@ impl ClusterService {
         };
         let token = credentials.token();
         let there = move |leader| self.member.peers.promote(leader, MemberId(id), token);
-        leader::ask(&self.member, here, there).await
+        leader::call_leader(&self.member, here, there).await
     }
 
     /// Promotes a learner if this member leads; returns `None` if it does not.
@@ -135,7 +135,7 @@ impl ClusterService {
         let of = |id| matched.iter().find(|(member, _)| *member == MemberId(id));
         let (_, learner) = of(id).ok_or(status::MEMBER_NOT_FOUND)?;
         let (_, leader) = of(self.me()).ok_or(status::MEMBER_NOT_FOUND)?;
-        if learner.0 * 10 < leader.0 * READY_TENTHS {
+        if learner.0 * 10 < leader.0 * PROMOTION_PROGRESS_TENTHS_MIN {
             return Err(status::LEARNER_NOT_READY.into());
         }
         Ok(())
@@ -202,13 +202,13 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.member.identified(&Credentials::of(&request)).await?;
+        self.member.authenticated_caller(&Credentials::of(&request)).await?;
         if request.get_ref().linearizable {
             self.member.replica.linearize().await?;
         }
         let mut members = self.member.reader().members();
         // kat's own commands get the unfiltered client URLs.
-        let is_plain = request.extensions().get::<Plaintext>().is_some()
+        let is_plain = request.extensions().get::<PlaintextCallMarker>().is_some()
             && !request.metadata().contains_key("kat-command");
         if let Some(own) = self.member.plaintext_url.get().filter(|_| is_plain) {
             for member in &mut members {
@@ -247,7 +247,7 @@ fn check_quorum(
         Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
         Some(_) => Connection::Stable,
     };
-    let quorum = Quorum::new(members, &connection);
+    let quorum = QuorumCheck::new(members, &connection);
     match change {
         store::Request::MemberAdd(MemberAdd { member: Some(new), .. }) => {
             quorum.may_add(new.is_learner)

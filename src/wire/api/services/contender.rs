@@ -21,7 +21,7 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
-use crate::api::services::queue::{Position, Queue, is_created_at, is_modified_at};
+use crate::api::services::queue::{LockQueue, Position, is_created_at, is_modified_at};
 use crate::api::status;
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
@@ -29,7 +29,7 @@ use kat_proto::mvccpb::KeyValue;
 
 /// The maximum attempts to delete a failed call's key. After that, the key stays until its lease
 /// ends.
-const CLEAN_UPS_MAX: usize = 20;
+const CLEAN_UP_ATTEMPTS_MAX: usize = 20;
 /// The delay after a failed attempt to delete the key.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -40,7 +40,7 @@ pub(super) struct Contender {
 }
 
 /// The result of a `Lock` or `Campaign` call whose key has become first in the queue.
-pub(super) struct Victory {
+pub(super) struct AcquiredKey {
     /// The key, without its value.
     pub(super) kv: KeyValue,
     /// The header of the call's last write.
@@ -50,7 +50,7 @@ pub(super) struct Victory {
 }
 
 struct State {
-    queue: Queue,
+    queue: LockQueue,
     key: Bytes,
     /// The write in flight. The clean-up needs its result.
     writing: Option<BoxFuture<'static, Result<(bool, Position), Status>>>,
@@ -68,10 +68,10 @@ impl Contender {
     /// Queues the key of a lease, and waits until the key is first. Returns `None` if the lease has
     /// ended during the wait. If `value` is `None`, an existing key keeps its value.
     pub(super) async fn contend(
-        queue: Queue,
+        queue: LockQueue,
         lease: i64,
         value: Option<Bytes>,
-    ) -> Result<Option<Victory>, Status> {
+    ) -> Result<Option<AcquiredKey>, Status> {
         let key = queue.key_of(lease);
         queue.member.contenders.add(&key);
         let (writing, written, inherited, is_permitted, is_in_doubt) = Default::default();
@@ -108,7 +108,11 @@ impl Drop for Contender {
 }
 
 impl State {
-    async fn await_turn(&mut self, lease: i64, value: Option<Bytes>) -> Result<Victory, Status> {
+    async fn await_turn(
+        &mut self,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<AcquiredKey, Status> {
         let mut now = Position::default();
         loop {
             let created = now.created();
@@ -118,7 +122,7 @@ impl State {
                 continue;
             }
             if let Some(kv) = now.own.filter(|kv| Some(kv) == self.written.own.as_ref()) {
-                return Ok(Victory { kv, written: self.written.header, confirmed: now.header });
+                return Ok(AcquiredKey { kv, written: self.written.header, confirmed: now.header });
             }
             if let Some(lost) = self.written.own.as_ref().filter(|_| !has_joined)
                 && !self.queue.was_deleted_while_waiting(lost).await?
@@ -151,7 +155,8 @@ impl State {
 
     async fn clean_up(mut self) {
         self.finish_write().await.ok();
-        let attempts = if self.is_permitted { CLEAN_UPS_MAX } else { self.is_in_doubt.into() };
+        let attempts =
+            if self.is_permitted { CLEAN_UP_ATTEMPTS_MAX } else { self.is_in_doubt.into() };
         if self.is_permitted {
             // The client's token may have expired during the wait.
             self.queue = self.queue.into_privileged();

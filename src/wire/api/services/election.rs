@@ -9,13 +9,15 @@ use futures::{Stream, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::Subject;
+use crate::api::load::subject::CallSubject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
-use crate::api::metrics::calls::Call;
+use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
-use crate::api::services::queue::{Changes, Queue, client_error, is_created_at, is_deletion};
+use crate::api::services::queue::{
+    LockQueue, QueueWatch, client_error, is_created_at, is_deletion,
+};
 use kat_proto::mvccpb::{Event, KeyValue};
 use kat_proto::v3electionpb as pb;
 use kat_proto::v3electionpb::election_server::Election;
@@ -24,7 +26,7 @@ use kat_proto::v3electionpb::election_server::Election;
 pub(crate) struct ElectionService {
     member: Arc<Member>,
     keys: Arc<KvService>,
-    call: Arc<Call>,
+    call: Arc<MethodMetrics>,
 }
 
 impl ElectionService {
@@ -34,8 +36,8 @@ impl ElectionService {
         ElectionService { member, keys, call }
     }
 
-    fn queue(&self, credentials: Credentials, name: &[u8]) -> Queue {
-        Queue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name)
+    fn queue(&self, credentials: Credentials, name: &[u8]) -> LockQueue {
+        LockQueue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name)
     }
 
     async fn campaign(
@@ -62,7 +64,7 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        SharedTally::describe(&request, |campaign| Subject::queue("Campaign", &campaign.name));
+        SharedTally::describe(&request, |campaign| CallSubject::queue("Campaign", &campaign.name));
         let won =
             ElectionService::campaign(self, Credentials::of(&request), request.into_inner()).await;
         won.map(Response::new).map_err(client_error)
@@ -126,7 +128,7 @@ fn leader_is_missing() -> Status {
 
 /// Observes an election: each leader, and each change of its value.
 struct Observer {
-    queue: Queue,
+    queue: LockQueue,
     member: Arc<Member>,
     leader: LeaderState,
 }
@@ -135,7 +137,7 @@ enum LeaderState {
     /// The leader must be found.
     Unknown,
     /// The leader is known. The fields are the watch on its key, and the events not sent yet.
-    Known(Box<Changes>, std::vec::IntoIter<Event>),
+    Known(Box<QueueWatch>, std::vec::IntoIter<Event>),
 }
 
 impl Observer {

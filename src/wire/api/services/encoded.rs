@@ -12,16 +12,16 @@ use tonic::Status;
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The empty placeholder stream that tonic gets from a service that encodes its messages itself.
-pub(crate) type Encoded<T> = stream::Empty<Result<T, Status>>;
+pub(crate) type PlaceholderStream<T> = stream::Empty<Result<T, Status>>;
 
 /// A service's self-encoded messages, carried in the extensions of its response.
 #[derive(Clone)]
-struct OwnChunks(Arc<Mutex<Option<Chunks>>>);
+struct SelfEncodedChunks(Arc<Mutex<Option<Chunks>>>);
 
 /// Makes the response of a tonic service that encodes its messages itself.
-pub(crate) fn respond<T>(chunks: Chunks) -> tonic::Response<Encoded<T>> {
+pub(crate) fn respond<T>(chunks: Chunks) -> tonic::Response<PlaceholderStream<T>> {
     let mut response = tonic::Response::new(stream::empty());
-    response.extensions_mut().insert(OwnChunks(Arc::new(Mutex::new(Some(chunks)))));
+    response.extensions_mut().insert(SelfEncodedChunks(Arc::new(Mutex::new(Some(chunks)))));
     response
 }
 
@@ -32,5 +32,5 @@ pub(crate) fn is_compressed<T>(request: &tonic::Request<T>) -> bool {
 
 /// Removes a service's self-encoded messages from the extensions of its response, if it has any.
 pub(crate) fn take(extensions: &mut http::Extensions) -> Option<Chunks> {
-    extensions.remove().and_then(|OwnChunks(chunks)| chunks.lock().take())
+    extensions.remove().and_then(|SelfEncodedChunks(chunks)| chunks.lock().take())
 }

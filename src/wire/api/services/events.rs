@@ -14,17 +14,17 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::chunks::{self, CHUNK_BYTES, PREFIX_BYTES, begin, take_chunk};
+use crate::api::memory::chunks::{self, CHUNK_BYTES, PREFIX_BYTES, begin_grpc_message, take_chunk};
 use crate::api::services::encoded::Chunks;
-use crate::api::services::listing::Listing;
-use kat_core::replica::Outgoing;
+use crate::api::services::listing::RowStream;
+use kat_core::replica::OutgoingResponse;
 use kat_core::store::EventRows;
 use kat_proto::mvccpb::{Event, KeyValue};
 
 /// Encodes watch responses as a stream of chunks. A response is polled only after the previous one
 /// has been passed on.
 pub(crate) fn encode(
-    responses: impl Stream<Item = Result<Outgoing, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<OutgoingResponse, Status>> + Send + 'static,
     member: Arc<Member>,
     is_compressed: bool,
 ) -> Chunks {
@@ -47,7 +47,7 @@ pub(crate) fn encode(
                 _ if !small.is_empty() => break,
                 end => return end.map(|_| None),
             };
-            if let Ok(Outgoing { response, rows: None }) = &outgoing
+            if let Ok(OutgoingResponse { response, rows: None }) = &outgoing
                 && let bytes = response.encoded_len()
                 && bytes <= small_max
                 && !is_compressed
@@ -70,7 +70,7 @@ pub(crate) fn encode(
 /// uncompressed, as gRPC allows: its compressed length comes first, so it would have to be in
 /// memory as a whole.
 fn encode_large(
-    Outgoing { mut response, rows }: Outgoing,
+    OutgoingResponse { mut response, rows }: OutgoingResponse,
     member: &Arc<Member>,
     is_compressed: bool,
 ) -> Result<Chunks, Status> {
@@ -79,14 +79,15 @@ fn encode_large(
         return Ok(stream::iter([chunks::encode(&response, true)]).boxed());
     }
     // The events are the last field.
-    let (events, mut buffer) = (std::mem::take(&mut response.events).into_iter(), begin(bytes, 0)?);
+    let (events, mut buffer) =
+        (std::mem::take(&mut response.events).into_iter(), begin_grpc_message(bytes, 0)?);
     response.encode_raw(&mut buffer);
     let Some(rows) = rows else {
         let (parts, copies) = (VecDeque::new(), member.pool.is_some());
         return Ok(stream::iter(Events { events, buffer, parts, copies }.map(Ok)).boxed());
     };
     let (bytes, longest, member) = (rows.bytes(), rows.longest(), Arc::clone(member));
-    let listing = Listing { rows, read: EventRows::read, bytes, longest, member, unsent: None };
+    let listing = RowStream { rows, read: EventRows::read, bytes, longest, member, unsent: None };
     // After `Unavailable` or a truncated message, clients watch again, and then learn of the
     // compaction.
     let rest = listing.chunks().map_err(|lost| Status::unavailable(lost.message()));

@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::budget::{Share, large_bytes_min};
+use crate::api::memory::budget::{BudgetShare, large_bytes_min};
 use crate::api::memory::intake::{self, count_refusal};
-use crate::api::memory::pool::Use;
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::pool::MemoryUse;
+use crate::api::memory::unsent::UnsentBytes;
 use kat_core::budget;
 use kat_core::store::Cost;
 use kat_proto::units::size;
 
 /// How long a large request waits for other calls to free their memory.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Member {
     /// Returns the current memory limit for one request, in bytes, if `bytes` exceeds it. Returns
     /// `None` if the request fits.
     pub(crate) fn lacks_room_for(&self, bytes: usize) -> Option<usize> {
-        let pool = self.pool.as_ref().filter(|pool| bytes > pool.least())?;
+        let pool = self.pool.as_ref().filter(|pool| bytes > pool.guaranteed_bytes())?;
         let index_bytes = usize::try_from(self.reader().index_bytes()).unwrap_or(usize::MAX);
-        Some(pool.large_max(index_bytes)).filter(|room| *room < bytes)
+        Some(pool.large_request_bytes_max(index_bytes)).filter(|room| *room < bytes)
     }
 
     /// Waits until `bytes` bytes of the response budget are reserved. Returns `None` for a small
@@ -32,8 +32,8 @@ impl Member {
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
-        unsent: Option<&Unsent>,
-    ) -> Result<Option<Share>, Status> {
+        unsent: Option<&UnsentBytes>,
+    ) -> Result<Option<BudgetShare>, Status> {
         if bytes < large_bytes_min() {
             return Ok(None);
         }
@@ -45,17 +45,19 @@ impl Member {
         // Each response that is not read leaves its first chunks on the connection.
         while let Some(unsent) = unsent.filter(|unsent| unsent.is_backed_up()) {
             drop(share);
-            unsent.has_room().await;
+            unsent.await_room().await;
             share = self.budget.reserve(bytes).await;
         }
         // From now on, further calls get less memory.
-        share.counted = Some(pool.count(Use::Large, bytes));
+        share.counted = Some(pool.count(MemoryUse::Large, bytes));
         let began = Instant::now();
-        while bytes > pool.least() && pool.used(Use::Calls) > pool.calls_max() + pool.least() {
+        while bytes > pool.guaranteed_bytes()
+            && pool.used(MemoryUse::Calls) > pool.call_bytes_max() + pool.guaranteed_bytes()
+        {
             if began.elapsed() > DRAIN_TIMEOUT {
                 return Err(intake::refusal());
             }
-            tokio::time::sleep(DRAIN_LOOK_EVERY).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
         Ok(Some(share))
     }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
 use crate::api::member::Member;
-use crate::api::metrics::calls::Call;
+use crate::api::metrics::calls::MethodMetrics;
 use kat_core::replica::Replica;
 use kat_proto::health as pb;
 use kat_proto::health::health_check_response::ServingStatus;
@@ -21,7 +21,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The service `Health`.
 pub(crate) struct HealthService {
-    call: Arc<Call>,
+    call: Arc<MethodMetrics>,
     replica: Replica,
 }
 

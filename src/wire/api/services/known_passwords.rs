@@ -1,4 +1,4 @@
-//! [`KnownPasswords`]: caches verified passwords, so that a repeated login needs no slow bcrypt
+//! [`PasswordCache`]: caches verified passwords, so that a repeated login needs no slow bcrypt
 //! comparison.
 //!
 //! Clients log in with the same password repeatedly: all at once after a restart, after each change
@@ -21,17 +21,17 @@ const USERS_MAX: usize = 10_000;
 pub(crate) struct Fingerprint([u8; 32]);
 
 /// A cache of verified passwords, as one keyed hash per user.
-pub(crate) struct KnownPasswords {
+pub(crate) struct PasswordCache {
     key: [u8; 32],
     users: Mutex<BTreeMap<String, Fingerprint>>,
 }
 
-impl KnownPasswords {
+impl PasswordCache {
     /// Creates an empty cache with a random HMAC key.
-    pub(crate) fn new() -> KnownPasswords {
+    pub(crate) fn new() -> PasswordCache {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the system has random numbers");
-        KnownPasswords { key, users: Mutex::default() }
+        PasswordCache { key, users: Mutex::default() }
     }
 
     /// The keyed hash of a password.
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_password_is_known_until_its_stored_hash_changes() {
-        let known = KnownPasswords::new();
+        let known = PasswordCache::new();
         let right = known.fingerprint(b"secret", b"hash");
         assert!(!known.holds("alice", right));
         known.remember("alice".into(), right);
@@ -73,7 +73,7 @@ mod tests {
         for (password, hash) in [("secre", "hash"), ("secret", "hasi"), ("ecret", "hashs")] {
             assert!(!known.holds("alice", known.fingerprint(password.as_bytes(), hash.as_bytes())));
         }
-        let other = KnownPasswords::new();
+        let other = PasswordCache::new();
         assert!(other.fingerprint(b"secret", b"hash") != right);
     }
 }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::Subject;
+use crate::api::load::subject::CallSubject;
 use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{Encoding, large_bytes_min};
 use crate::api::services::kv_call::KvCall;
@@ -33,7 +33,7 @@ pub(crate) struct KvService {
 
 /// A range response, and optionally the rows that are read from the store while it is sent. If
 /// there are rows, the response itself has no keys.
-pub(crate) type Listed = (pb::RangeResponse, Option<Box<RangeRows>>);
+pub(crate) type RangeResult = (pb::RangeResponse, Option<Box<RangeRows>>);
 
 /// Whether a read is so cheap that running it inline is faster than using another thread.
 fn is_short(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bool {
@@ -52,9 +52,9 @@ impl KvService {
         &self,
         call: &mut KvCall<'_>,
         request: pb::RangeRequest,
-    ) -> Result<Listed, Status> {
+    ) -> Result<RangeResult, Status> {
         let member = &*self.member;
-        call.describe(Subject::range(&request));
+        call.describe(CallSubject::range(&request));
         let is_served = request.serializable || *call.credentials == Credentials::Agent;
         if !is_served && member.is_learner() {
             return Err(status::NOT_FOR_LEARNER.into());
@@ -85,7 +85,7 @@ impl KvService {
         call: &mut KvCall<'_>,
         request: pb::RangeRequest,
         caller: &mut Caller,
-    ) -> Result<Listed, Status> {
+    ) -> Result<RangeResult, Status> {
         let (reader, operation) = (self.member.reader(), Operation::Range(&request));
         let estimate = reader.estimate(operation);
         let is_long = !is_short(estimate.cost) || estimate.cost.held_bytes >= large_bytes_min();
@@ -93,7 +93,7 @@ impl KvService {
         let is_list = !request.range_end.is_empty() || self.member.pool.is_some();
         if is_long && is_list && call.encoding == Encoding::Pieces && reader.has_listing(&request) {
             call.hold_chunks().await?;
-            *caller = self.member.permit(call.credentials, operation).await?;
+            *caller = self.member.authorize_operation(call.credentials, operation).await?;
             let rows = long_read(reader, None, move |it| it.listing(&request)).await?.0?;
             return Ok((rows.frame(), Some(Box::new(rows))));
         }
@@ -108,7 +108,7 @@ impl KvService {
         request: pb::PutRequest,
     ) -> Result<pb::PutResponse, Status> {
         let member = &*self.member;
-        call.describe(Subject::new("put", &request.key, &[]));
+        call.describe(CallSubject::new("put", &request.key, &[]));
         validate::put(&request)?;
         if request.prev_kv || request.ignore_value {
             let operation = Operation::Put(&request);
@@ -129,7 +129,7 @@ impl KvService {
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Status> {
         let (member, operation) = (&*self.member, Operation::Delete(&request));
-        call.describe(Subject::new("delete", &request.key, &request.range_end));
+        call.describe(CallSubject::new("delete", &request.key, &request.range_end));
         validate::delete_range(&request)?;
         call.reserve(member, operation, member.reader().estimate(operation)).await?;
         let request = Request::DeleteRange(request);
@@ -148,7 +148,7 @@ impl KvService {
         clear_negative_revisions(&mut request);
         let member = &*self.member;
         let (estimate, parts) = member.reader().estimate_txn(&request);
-        let [success, failure] = parts.map(Subject::branch);
+        let [success, failure] = parts.map(CallSubject::branch);
         call.describe(success);
         validate::txn(&request, member.options.txn_ops_max)?;
         let mut reply = if self.needs_no_log(estimate) {
@@ -220,8 +220,8 @@ impl KvService {
         if is_linearizable {
             self.member.replica.linearize_in_group().await?;
         }
-        call.has_room().await;
-        self.member.permit(call.credentials, operation).await
+        call.await_room().await;
+        self.member.authorize_operation(call.credentials, operation).await
     }
 
     /// Reserves the memory of a read, and checks the permissions again, which may change during the
@@ -235,7 +235,7 @@ impl KvService {
     ) -> Result<(), Status> {
         call.reserve(&self.member, operation, estimate).await?;
         if call.share.is_some() {
-            *caller = self.member.permit(call.credentials, operation).await?;
+            *caller = self.member.authorize_operation(call.credentials, operation).await?;
         }
         Ok(())
     }

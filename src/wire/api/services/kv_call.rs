@@ -6,12 +6,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::Subject;
+use crate::api::load::subject::CallSubject;
 use crate::api::member::Member;
-use crate::api::memory::budget::{Encoding, Share, large_bytes_min};
+use crate::api::memory::budget::{BudgetShare, Encoding, large_bytes_min};
 use crate::api::memory::chunks::CHUNK_BYTES;
-use crate::api::memory::intake::Held;
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::intake::RequestMemory;
+use crate::api::memory::unsent::UnsentBytes;
 use crate::api::services::fit;
 use crate::api::services::long_read::long_read;
 use crate::api::status;
@@ -19,7 +19,7 @@ use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
 
 /// The maximum rows that a writing txn may visit, beyond the number of keys in the store. All other
 /// writes wait while the txn is applied.
-const TXN_LOOKS_MAX: usize = 4 << 20;
+const TXN_VISITED_ROWS_MAX: usize = 4 << 20;
 /// The maximum bytes that a writing txn may return: no gRPC message is larger.
 const TXN_FOUND_BYTES_MAX: usize = i32::MAX as usize;
 
@@ -32,18 +32,18 @@ pub(crate) struct KvCall<'a> {
     /// Whether the call reserves memory for its response.
     pub(crate) has_budget: bool,
     /// The counter of unsent bytes of the call's connection.
-    pub(crate) unsent: Option<&'a Unsent>,
+    pub(crate) unsent: Option<&'a UnsentBytes>,
     /// A callback that receives the call's operation and keys, for the load statistics.
-    pub(crate) describe: Option<&'a mut (dyn FnMut(Subject) + Send)>,
+    pub(crate) describe: Option<&'a mut (dyn FnMut(CallSubject) + Send)>,
     /// The memory reserved for a large response or write. Under a memory limit, `held` counts a
     /// small one.
-    pub(crate) share: Option<Share>,
-    pub(crate) held: Option<Reserved>,
+    pub(crate) share: Option<BudgetShare>,
+    pub(crate) held: Option<ResponseMemory>,
 }
 
 /// The memory of a response without a share of the budget and, for a streamed range, its permit
 /// under the connection's limit on such ranges.
-pub(crate) type Reserved = (Held, Option<OwnedSemaphorePermit>);
+pub(crate) type ResponseMemory = (RequestMemory, Option<OwnedSemaphorePermit>);
 
 impl<'a> KvCall<'a> {
     /// Creates the context of a call with these credentials, with no memory reserved yet.
@@ -52,16 +52,16 @@ impl<'a> KvCall<'a> {
         KvCall { credentials, encoding, has_budget: true, unsent, describe, share, held }
     }
 
-    pub(super) fn describe(&mut self, subject: Subject) {
+    pub(super) fn describe(&mut self, subject: CallSubject) {
         if let Some(describe) = &mut self.describe {
             describe(subject);
         }
     }
 
     /// Waits until the client has read enough of the earlier responses.
-    pub(super) async fn has_room(&mut self) {
+    pub(super) async fn await_room(&mut self) {
         if let Some(unsent) = self.unsent {
-            unsent.has_room().await;
+            unsent.await_room().await;
         }
     }
 
@@ -96,7 +96,7 @@ impl<'a> KvCall<'a> {
         estimate: Estimate,
     ) -> Result<(), Status> {
         let bytes = self.bytes(member, estimate.cost);
-        if bytes < large_bytes_min() && !delays_writers(estimate, TXN_LOOKS_MAX) {
+        if bytes < large_bytes_min() && !delays_writers(estimate, TXN_VISITED_ROWS_MAX) {
             return self.hold(member, bytes).await;
         }
         // Boxed, so that small calls do not carry its state.
@@ -111,12 +111,12 @@ impl<'a> KvCall<'a> {
     ) -> Result<(), Status> {
         // Check permissions first, so that an unauthorized caller learns no size and delays no
         // other call. This member may not have the newest permissions yet.
-        if member.permit(self.credentials, operation).await.is_err() {
+        if member.authorize_operation(self.credentials, operation).await.is_err() {
             member.replica.linearize().await?;
-            member.permit(self.credentials, operation).await?;
+            member.authorize_operation(self.credentials, operation).await?;
         }
         let keys = usize::try_from(member.reader().keys_total()).unwrap_or(usize::MAX);
-        let steps = keys.saturating_add(TXN_LOOKS_MAX);
+        let steps = keys.saturating_add(TXN_VISITED_ROWS_MAX);
         if estimate.is_loose {
             let op = operation.to_op();
             let exact = move |reader: &Reader| reader.estimate_within((&op).into(), steps);
@@ -150,7 +150,7 @@ fn delays_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> 
 impl Member {
     /// Checks that the caller may read everything that the operation's response can contain, and
     /// returns the caller.
-    pub(super) async fn permit(
+    pub(super) async fn authorize_operation(
         &self,
         credentials: &Credentials,
         operation: Operation<'_>,

@@ -7,16 +7,16 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::Subject;
+use crate::api::load::subject::CallSubject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::budget::{BudgetShare, Encoding, with_share};
 use crate::api::memory::chunks::encode;
-use crate::api::memory::unsent::{CountsAhead, Unsent};
-use crate::api::services::encoded::{self, Chunks, Encoded};
+use crate::api::memory::unsent::{ReservesOwnBytes, UnsentBytes};
+use crate::api::services::encoded::{self, Chunks, PlaceholderStream};
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::long_read::{long_read, read_piece};
+use crate::api::services::long_read::{long_read, read_chunk};
 use crate::api::services::validate;
 use kat_core::budget;
 use kat_core::store::{self, Caller, Operation, RangeStream, Reader};
@@ -27,9 +27,9 @@ use kat_proto::etcdserverpb::range_request::SortTarget;
 /// Serves a call with the function of its method.
 macro_rules! serve {
     ($service:expr, $method:ident, $request:expr) => {{
-        let tally = SharedTally::describe(&$request, |_| Subject::named("invalid"));
+        let tally = SharedTally::describe(&$request, |_| CallSubject::named("invalid"));
         let mut describe = |subject| _ = tally.with(|tally| tally.subject = subject);
-        let (credentials, unsent) = (Credentials::of(&$request), Unsent::of(&$request));
+        let (credentials, unsent) = (Credentials::of(&$request), UnsentBytes::of(&$request));
         let mut call = KvCall::new(&credentials, Encoding::Compressed);
         call.unsent = unsent.as_deref();
         call.describe = Some(&mut describe);
@@ -68,14 +68,14 @@ impl Kv for KvService {
         Ok(serve!(self, txn, request))
     }
 
-    type RangeStreamStream = Encoded<pb::RangeStreamResponse>;
+    type RangeStreamStream = PlaceholderStream<pb::RangeStreamResponse>;
 
     async fn range_stream(
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        SharedTally::describe(&request, Subject::range);
-        let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
+        SharedTally::describe(&request, CallSubject::range);
+        let (credentials, unsent) = (Credentials::of(&request), UnsentBytes::of(&request));
         let (is_compressed, request) = (encoded::is_compressed(&request), request.into_inner());
         validate::range_stream(&request)?;
         let (call, member) =
@@ -99,7 +99,7 @@ impl Kv for KvService {
         let call = Arc::new(StreamCall { member, caller, unsent, bytes_target, is_compressed });
         let messages = stream::try_unfold(pieces, move |pieces| Arc::clone(&call).next(pieces));
         let mut response = encoded::respond(messages.try_flatten().boxed());
-        response.extensions_mut().insert(CountsAhead);
+        response.extensions_mut().insert(ReservesOwnBytes);
         Ok(response)
     }
 
@@ -123,7 +123,7 @@ impl Kv for KvService {
 struct StreamCall {
     member: Arc<Member>,
     caller: Caller,
-    unsent: Option<Arc<Unsent>>,
+    unsent: Option<Arc<UnsentBytes>>,
     bytes_target: usize,
     is_compressed: bool,
 }
@@ -147,7 +147,7 @@ impl StreamCall {
             member.pool.as_ref()?;
             Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
         };
-        read_piece(share, move |share| {
+        read_chunk(share, move |share| {
             let Some(piece) = pieces.next_piece()? else { return Ok(None) };
             self.member.check_admission_is_current(&self.caller)?;
             let message = encode_piece(&self.member, piece, self.is_compressed)?;
@@ -171,7 +171,7 @@ fn encode_piece(
 }
 
 /// Returns the chunks of a message, which keep its share of the budget until they are sent.
-fn chunks_of(message: Bytes, share: Option<Share>) -> Chunks {
+fn chunks_of(message: Bytes, share: Option<BudgetShare>) -> Chunks {
     match share {
         Some(share) => share.send(message).into_stream().boxed(),
         None => stream::iter([Ok(message)]).boxed(),

@@ -11,8 +11,8 @@ use tonic::{Code, Status};
 use crate::api::member::Member;
 use crate::api::options::request_timeout;
 use crate::api::status;
-use kat_core::replica::{Failure, Meter, Remaining, Unavailable};
-use kat_core::store::Denied;
+use kat_core::replica::{Failure, Meter, RemainingTtl, Unavailable};
+use kat_core::store::AuthRejection;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
@@ -30,7 +30,7 @@ pub(crate) async fn keep_alive(
         if let Some(user) = user
             && !member.replica.may_renew(user, id).await?
         {
-            return Err(Failure::Rejected(Denied::PermissionDenied.into()));
+            return Err(Failure::Rejected(AuthRejection::PermissionDenied.into()));
         }
         member.replica.keep_alive(id).await
     };
@@ -44,7 +44,7 @@ pub(crate) async fn keep_alive(
             Ok(ttl)
         })
     };
-    ask(member, here, there).await
+    call_leader(member, here, there).await
 }
 
 /// Returns the remaining TTL of a lease from the raft leader; `None` if there is no such lease. The
@@ -53,7 +53,7 @@ pub(crate) async fn time_to_live(
     member: &Member,
     id: LeaseId,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Status> {
-    let response = move |remaining: Remaining| pb::LeaseTimeToLiveResponse {
+    let response = move |remaining: RemainingTtl| pb::LeaseTimeToLiveResponse {
         header: None,
         id: id.0,
         ttl: i64::try_from(remaining.left.as_secs()).unwrap_or(i64::MAX),
@@ -67,7 +67,7 @@ pub(crate) async fn time_to_live(
     let there = move |leader| {
         while_leading(member, leader, member.peers.lease_time_to_live(leader, id, false))
     };
-    ask(member, here, there).await
+    call_leader(member, here, there).await
 }
 
 /// Maps the outcome of a call to the local replica to `None` if the replica was not the leader
@@ -98,7 +98,7 @@ async fn while_leading<T>(
 
 /// Runs a call on the raft leader. `here` runs it locally, and returns `None` if this member does
 /// not lead. `there` forwards it, and is retried while its error is `Unavailable`.
-pub(crate) async fn ask<T, Here, There>(
+pub(crate) async fn call_leader<T, Here, There>(
     member: &Member,
     here: impl Fn() -> Here,
     there: impl Fn(MemberId) -> There,

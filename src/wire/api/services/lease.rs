@@ -13,10 +13,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{Share, with_share};
-use crate::api::memory::unsent::{self, Unsent};
+use crate::api::memory::budget::{BudgetShare, with_share};
+use crate::api::memory::unsent::{self, UnsentBytes};
 use crate::api::methods::Kind;
-use crate::api::metrics::calls::Call;
+use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::leader;
 use crate::api::services::long_read::long_read;
 use crate::api::status;
@@ -34,7 +34,7 @@ const LEASE_BYTES: usize = 64;
 /// The service `Lease`.
 pub(crate) struct LeaseService {
     member: Arc<Member>,
-    call: Arc<Call>,
+    call: Arc<MethodMetrics>,
 }
 
 impl LeaseService {
@@ -50,8 +50,8 @@ impl LeaseService {
         &self,
         credentials: &Credentials,
         id: LeaseId,
-        unsent: Option<&Unsent>,
-    ) -> Result<(Option<Vec<Bytes>>, Option<Share>), Status> {
+        unsent: Option<&UnsentBytes>,
+    ) -> Result<(Option<Vec<Bytes>>, Option<BudgetShare>), Status> {
         self.member.replica.linearize().await?;
         let caller = may_use(&self.member, credentials, id, Access::Read).await?;
         let reader = self.member.reader();
@@ -83,7 +83,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let credentials = Credentials::of(&request);
         let mut grant = request.into_inner();
-        self.member.identified(&credentials).await?;
+        self.member.authenticated_caller(&credentials).await?;
         self.member.check_space(&credentials, &store::Request::LeaseGrant(grant)).await?;
         grant.ttl = grant.ttl.max(self.member.options.lease_ttl_min);
         if grant.id == 0 {
@@ -101,7 +101,7 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let credentials = Credentials::of(&request);
-        self.member.identified(&credentials).await?;
+        self.member.authenticated_caller(&credentials).await?;
         let (member, revoke, mut share) = (&self.member, request.into_inner(), None);
         if member.pool.is_some() {
             // Never refuse a large lease: it would expire anyway. The store then keeps no events
@@ -134,7 +134,7 @@ impl Lease for LeaseService {
             Ok::<_, Status>(requests.message().await?.map(|request| (request, requests)))
         });
         let call = Arc::clone(&self.call);
-        let renewals = together(requests, renew).inspect_ok(move |_| call.sent.inc());
+        let renewals = renew_concurrently(requests, renew).inspect_ok(move |_| call.sent.inc());
         Ok(Response::new(Box::pin(renewals)))
     }
 
@@ -142,9 +142,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
+        let (credentials, unsent) = (Credentials::of(&request), UnsentBytes::of(&request));
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        self.member.identified(&credentials).await?;
+        self.member.authenticated_caller(&credentials).await?;
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
         let mut share = None;
         if keys && let Some(response) = found.take() {
@@ -163,11 +163,11 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         self.member.replica.linearize().await?;
-        let caller = self.member.identified(&Credentials::of(&request)).await?;
+        let caller = self.member.authenticated_caller(&Credentials::of(&request)).await?;
         let replica = self.member.replica.clone();
         let bytes = replica.lease_count().saturating_mul(LEASE_BYTES);
         let share = self.member.reserve(bytes, None).await?;
-        unsent::wait_unless_reserved(Unsent::of(&request).as_deref(), &share).await;
+        unsent::wait_unless_reserved(UnsentBytes::of(&request).as_deref(), &share).await;
         let list = move |reader: &Reader| {
             let leases = replica.leases();
             if reader.is_auth_on() {
@@ -185,7 +185,7 @@ impl Lease for LeaseService {
 /// Runs the renewals of a stream concurrently, so that they share the rounds in which the leader
 /// confirms its leadership, and responds in request order. Renewed one by one, the leases of a
 /// client that has thousands would expire while they wait.
-fn together<T, F: Future<Output = Result<T, Status>>>(
+fn renew_concurrently<T, F: Future<Output = Result<T, Status>>>(
     requests: impl Stream<Item = Result<pb::LeaseKeepAliveRequest, Status>>,
     renew: impl Fn(Result<pb::LeaseKeepAliveRequest, Status>) -> F,
 ) -> impl Stream<Item = Result<T, Status>> {
@@ -194,7 +194,7 @@ fn together<T, F: Future<Output = Result<T, Status>>>(
 
 async fn renew(
     member: &Member,
-    call: &Call,
+    call: &MethodMetrics,
     (credentials, tally): &(Credentials, SharedTally),
     request: Result<pb::LeaseKeepAliveRequest, Status>,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
@@ -238,7 +238,7 @@ async fn may_use(
     id: LeaseId,
     access: Access,
 ) -> Result<Caller, Status> {
-    let caller = member.identified(credentials).await?;
+    let caller = member.authenticated_caller(credentials).await?;
     if member.reader().is_auth_on() {
         member.reader().may_use(&caller, id, access)?;
     }
@@ -268,7 +268,8 @@ mod tests {
             tokio::task::yield_now().await;
             Ok::<_, Status>((request?.id, begun.load(Ordering::Relaxed)))
         };
-        let answers: Vec<_> = together(stream::iter(requests), renew).try_collect().await.unwrap();
+        let answers: Vec<_> =
+            renew_concurrently(stream::iter(requests), renew).try_collect().await.unwrap();
         // All had begun before the first ended.
         assert_eq!(answers, (0..LEASES).map(|id| (id, LEASES)).collect::<Vec<_>>());
     }

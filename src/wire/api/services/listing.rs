@@ -12,30 +12,30 @@ use futures::{Stream, TryStreamExt as _, stream};
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::budget::{LargeResponse, Next};
-use crate::api::memory::chunks::{CHUNK_BYTES, PIECE_BYTES, take_chunk};
-use crate::api::memory::unsent::Unsent;
-use crate::api::services::long_read::read_piece;
+use crate::api::memory::budget::{LargeResponse, NextChunk};
+use crate::api::memory::chunks::{CHUNK_BYTES, ENCODE_BATCH_BYTES, take_chunk};
+use crate::api::memory::unsent::UnsentBytes;
+use crate::api::services::long_read::read_chunk;
 use kat_core::store::Rejection;
 
 /// A function that appends about the given number of bytes of encoded rows to a buffer, and returns
 /// whether rows are left.
-type Read<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
+type ReadRows<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
 
 /// Rows that are read from the store while they are sent. A clone of `rows` reads the same bytes
 /// from the same position.
-pub(crate) struct Listing<R> {
+pub(crate) struct RowStream<R> {
     pub(crate) rows: R,
-    pub(crate) read: Read<R>,
+    pub(crate) read: ReadRows<R>,
     /// The encoded size of all rows, and of the longest row, in bytes.
     pub(crate) bytes: usize,
     pub(crate) longest: usize,
     pub(crate) member: Arc<Member>,
-    pub(crate) unsent: Option<Arc<Unsent>>,
+    pub(crate) unsent: Option<Arc<UnsentBytes>>,
 }
 
 /// A batch of encoded rows that is being sent.
-struct Piece<R> {
+struct RowBatch<R> {
     /// The number of bytes of this batch that were sent; `rest` holds the unsent bytes.
     sent: usize,
     rest: Option<LargeResponse>,
@@ -43,24 +43,24 @@ struct Piece<R> {
     after: Option<R>,
 }
 
-impl<R: Clone + Send + Sync + 'static> Listing<R> {
+impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     /// Returns the encoded rows.
     pub(crate) fn chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
-        let first = Piece { sent: 0, rest: None, after: Some(self.rows.clone()) };
+        let first = RowBatch { sent: 0, rest: None, after: Some(self.rows.clone()) };
         stream::try_unfold((self, first), |(mut listing, piece)| async move {
             Ok(listing.next(piece).await?.map(|(chunk, piece)| (chunk, (listing, piece))))
         })
         .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
     }
 
-    async fn next(&mut self, piece: Piece<R>) -> Result<Option<(Bytes, Piece<R>)>, Status> {
+    async fn next(&mut self, piece: RowBatch<R>) -> Result<Option<(Bytes, RowBatch<R>)>, Status> {
         Ok(Some(match piece.rest.as_ref().map(LargeResponse::next) {
-            Some(Next::Piece(chunk)) => {
+            Some(NextChunk::Piece(chunk)) => {
                 let sent = piece.sent + chunk.len();
-                (chunk, Piece { sent, ..piece })
+                (chunk, RowBatch { sent, ..piece })
             }
-            Some(Next::Last(chunk)) => (chunk, Piece { rest: None, ..piece }),
-            Some(Next::Reclaimed) => self.read(Some(piece.sent)).await?,
+            Some(NextChunk::Last(chunk)) => (chunk, RowBatch { rest: None, ..piece }),
+            Some(NextChunk::Reclaimed) => self.read(Some(piece.sent)).await?,
             None => {
                 let Some(rows) = piece.after else { return Ok(None) };
                 self.rows = rows;
@@ -72,11 +72,11 @@ impl<R: Clone + Send + Sync + 'static> Listing<R> {
     /// Reads a new batch of rows, or rereads a reclaimed batch of which `again` bytes were sent. A
     /// reread returns its next chunk at once, so that even the slowest client progresses; otherwise
     /// the returned chunk may be empty.
-    async fn read(&self, again: Option<usize>) -> Result<(Bytes, Piece<R>), Status> {
+    async fn read(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
         let sent = again.unwrap_or(0);
         let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));
-        let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_short_pieces());
-        let target = if is_short { CHUNK_BYTES } else { PIECE_BYTES }.max(sent + 1);
+        let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_small_chunks());
+        let target = if is_short { CHUNK_BYTES } else { ENCODE_BATCH_BYTES }.max(sent + 1);
         let capacity = self.bytes.min(target + self.longest + CHUNK_BYTES);
         // The engine has a copy of the rows while they are read.
         let memory = 2 * capacity.max(self.longest);
@@ -84,18 +84,18 @@ impl<R: Clone + Send + Sync + 'static> Listing<R> {
             member.pool.as_ref()?;
             Some(member.budget.reserve_chunk(memory).await)
         };
-        read_piece(share, move |share| {
+        read_chunk(share, move |share| {
             let mut piece = Vec::with_capacity(capacity.min(target + CHUNK_BYTES));
             let after = read(&mut rows, &mut piece, target)?.then_some(rows);
             let Some(share) = share else {
-                return Ok((piece.into(), Piece { sent, rest: None, after }));
+                return Ok((piece.into(), RowBatch { sent, rest: None, after }));
             };
             piece.drain(..sent.min(piece.len()));
             let mut piece = Bytes::from(piece.into_boxed_slice());
             let chunk = if again.is_some() { take_chunk(&mut piece) } else { Bytes::new() };
             let (sent, rest) =
                 (sent + chunk.len(), (!piece.is_empty()).then(|| share.send_chunk(piece)));
-            Ok((chunk, Piece { sent, rest, after }))
+            Ok((chunk, RowBatch { sent, rest, after }))
         })
         .await
     }

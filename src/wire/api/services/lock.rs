@@ -6,14 +6,14 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::Subject;
+use crate::api::load::subject::CallSubject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::memory::budget::Encoding;
 use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::queue::{Queue, client_error};
+use crate::api::services::queue::{LockQueue, client_error};
 use kat_proto::etcdserverpb::DeleteRangeRequest;
 use kat_proto::v3lockpb as pb;
 use kat_proto::v3lockpb::lock_server::Lock;
@@ -37,7 +37,7 @@ impl LockService {
         lease: i64,
     ) -> Result<pb::LockResponse, Status> {
         let member = Arc::clone(&self.member);
-        let queue = Queue::new(member, Arc::clone(&self.keys), credentials, name);
+        let queue = LockQueue::new(member, Arc::clone(&self.keys), credentials, name);
         let lease = queue.lease(lease).await?;
         let won = Contender::contend(queue, lease, None).await?;
         let won = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
@@ -51,7 +51,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        SharedTally::describe(&request, |lock| Subject::queue("Lock", &lock.name));
+        SharedTally::describe(&request, |lock| CallSubject::queue("Lock", &lock.name));
         let credentials = Credentials::of(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
         let taken = self.acquire(credentials, &name, lease).await;

@@ -18,27 +18,27 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::api::blocking::run_blocking;
-use crate::api::memory::budget::Share;
+use crate::api::memory::budget::BudgetShare;
 use kat_core::budget;
 use kat_core::replica::{Flow, Lane, Meter, Ticket};
 use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
 
 /// The time slice (turn) of a long read. A read runs this long before it needs its first turn.
-const TURN: Duration = Duration::from_millis(10);
+const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Limits the long reads that hold a time slice to half of the cores, in the whole process.
-static TURNS: LazyLock<Arc<Lane>> = LazyLock::new(|| Arc::new(Lane::new(cores() / 2, 0)));
+static TIME_SLICE_LANE: LazyLock<Arc<Lane>> = LazyLock::new(|| Arc::new(Lane::new(cores() / 2, 0)));
 
 /// Limits the threads for long reads. Further reads wait without a thread, so that other
 /// work finds threads.
-static THREADS: LazyLock<Lane> = LazyLock::new(|| {
+static READ_THREAD_LANE: LazyLock<Lane> = LazyLock::new(|| {
     let threads = u32::try_from(budget::scaled(128)).unwrap_or(u32::MAX);
     Lane::new(threads, threads.min(16))
 });
 
 /// Limits the reads that run without a turn: two for each core, because one may wait for the disk.
-static RUNNING: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cores(), 2));
+static UNPACED_READ_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cores(), 2));
 
 fn cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().try_into().unwrap_or(1))
@@ -48,13 +48,13 @@ fn cores() -> u32 {
 /// reservation is held until the read ends, even if the caller is cancelled.
 pub(crate) async fn long_read<T: Send + 'static>(
     reader: &Reader,
-    share: Option<Share>,
+    share: Option<BudgetShare>,
     work: impl FnOnce(&Reader) -> T + Send + 'static,
-) -> Result<(T, Option<Share>), Status> {
-    let (caller, flow) = (Caller::default(), Flow::current());
-    let thread = THREADS.enter(flow, 1).await;
-    let pace = Pace::new(&caller, Arc::clone(&TURNS));
-    let start = RUNNING.enter(flow, 1).await;
+) -> Result<(T, Option<BudgetShare>), Status> {
+    let (caller, flow) = (CancelGuard::default(), Flow::current());
+    let thread = READ_THREAD_LANE.enter(flow, 1).await;
+    let pace = ReadPacer::new(&caller, Arc::clone(&TIME_SLICE_LANE));
+    let start = UNPACED_READ_LANE.enter(flow, 1).await;
     pace.now.lock().start = Some(start);
     let reader = reader.paced(Arc::new(move || pace.may_continue()));
     run_blocking(move || {
@@ -67,7 +67,7 @@ pub(crate) async fn long_read<T: Send + 'static>(
 /// Reads one chunk of a response on another thread, once the reservation `memory` resolves. The
 /// wait runs in a separate task: a response body is not polled while its client does not read, and
 /// would keep its place in the queue.
-pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
+pub(crate) async fn read_chunk<M: Send + 'static, T: Send + 'static>(
     memory: impl Future<Output = M> + Send + 'static,
     work: impl FnOnce(M) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
@@ -75,7 +75,7 @@ pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
     let payer = meter.clone();
     let task = tokio::spawn(flow.scope(async move {
         let memory = memory.await;
-        let running = RUNNING.enter(flow, 1).await;
+        let running = UNPACED_READ_LANE.enter(flow, 1).await;
         spawn_blocking(payer.wrap(move || (work(memory), running).0)).await
     }));
     let done = AbortOnDropHandle::new(task).await.flatten();
@@ -84,18 +84,18 @@ pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
 
 /// A guard that cancels a long read when it is dropped.
 #[derive(Default)]
-struct Caller {
+struct CancelGuard {
     is_cancelled: Arc<AtomicBool>,
 }
 
-impl Drop for Caller {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 }
 
 /// The time-slicing state of one long read.
-struct Pace {
+struct ReadPacer {
     is_cancelled: Arc<AtomicBool>,
     turns: Arc<Lane>,
     flow: Flow,
@@ -106,14 +106,14 @@ struct Pace {
 struct CurrentTurn {
     /// When the current turn began, or the read itself.
     since: Option<Instant>,
-    /// The read's slot in `RUNNING`, held until the read needs its first turn.
+    /// The read's slot in `UNPACED_READ_LANE`, held until the read needs its first turn.
     start: Option<Ticket>,
     turn: Option<Ticket>,
 }
 
-impl Pace {
-    fn new(caller: &Caller, turns: Arc<Lane>) -> Pace {
-        Pace {
+impl ReadPacer {
+    fn new(caller: &CancelGuard, turns: Arc<Lane>) -> ReadPacer {
+        ReadPacer {
             is_cancelled: Arc::clone(&caller.is_cancelled),
             turns,
             flow: Flow::current(),
@@ -126,7 +126,7 @@ impl Pace {
     fn may_continue(&self) -> bool {
         let mut now = self.now.lock();
         let since = *now.since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= TURN && !self.is_cancelled.load(Ordering::Relaxed) {
+        if since.elapsed() >= TIME_SLICE && !self.is_cancelled.load(Ordering::Relaxed) {
             // The turn is given back first, so that waiting reads come before this one.
             (now.start, now.turn) = (None, None);
             now.turn = Some(block_on(self.turns.enter(self.flow, 1)));
@@ -143,16 +143,16 @@ mod tests {
     use super::*;
 
     /// Ends the time of the current turn.
-    fn run(pace: &Pace) {
-        pace.now.lock().since = Instant::now().checked_sub(TURN);
+    fn run(pace: &ReadPacer) {
+        pace.now.lock().since = Instant::now().checked_sub(TIME_SLICE);
     }
 
     #[test]
     fn a_long_read_takes_turns_and_a_short_one_needs_none() {
         let turns = Arc::new(Lane::new(1, 0));
         let is_free = || turns.enter(Flow::default(), 1).now_or_never().is_some();
-        let caller = Caller::default();
-        let [long, other, short] = [(); 3].map(|()| Pace::new(&caller, Arc::clone(&turns)));
+        let caller = CancelGuard::default();
+        let [long, other, short] = [(); 3].map(|()| ReadPacer::new(&caller, Arc::clone(&turns)));
         let running = Lane::new(1, 0);
         let start = || running.enter(Flow::default(), 1).now_or_never();
         long.now.lock().start = start();
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn a_read_whose_caller_has_gone_ends() {
-        let caller = Caller::default();
+        let caller = CancelGuard::default();
         let turns = Arc::new(Lane::new(1, 0));
         let _taken = block_on(turns.enter(Flow::default(), 1));
-        let pace = Pace::new(&caller, turns);
+        let pace = ReadPacer::new(&caller, turns);
         assert!(pace.may_continue());
         drop(caller);
         run(&pace);

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
-use crate::api::metrics::calls::Call;
+use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::long_read::long_read;
 use crate::api::services::snapshot::Snapshots;
 use crate::api::status;
@@ -34,7 +34,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The service `Maintenance`.
 pub(crate) struct MaintenanceService {
     member: Arc<Member>,
-    snapshot: Arc<Call>,
+    snapshot: Arc<MethodMetrics>,
     snapshots: Snapshots,
     /// One permit for the running defragmentation, and one for the next. Both continue if their
     /// clients disconnect. Further calls wait, and end with their clients: the next run does their
@@ -83,7 +83,7 @@ impl Maintenance for MaintenanceService {
         let credentials = Credentials::of(&request);
         let request = request.into_inner();
         if request.action == AlarmAction::Get as i32 {
-            self.member.identified(&credentials).await?;
+            self.member.authenticated_caller(&credentials).await?;
         } else {
             self.member.may_administer_now(&credentials).await?;
         }
@@ -99,7 +99,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        self.member.identified(&Credentials::of(&request)).await?;
+        self.member.authenticated_caller(&Credentials::of(&request)).await?;
         let reader = self.member.reader();
         let standing = self.member.replica.status();
         let sizes = reader.sizes();

@@ -21,7 +21,7 @@ use crate::api::status;
 
 /// The maximum number of concurrent password hashes. They are also limited to half of the
 /// processors, so that the other half serves everything else.
-const TURNS_MAX: usize = 4;
+const CONCURRENT_HASHES_MAX: usize = 4;
 
 /// The maximum number of waiting callers for one user on one connection; further ones are refused
 /// with "too many requests".
@@ -42,19 +42,19 @@ struct Queue {
 /// The callers that wait for one user. Each connection in the map has at least one.
 #[derive(Default)]
 struct UserQueue {
-    connections: BTreeMap<ConnectionNumber, VecDeque<oneshot::Sender<Turn>>>,
+    connections: BTreeMap<ConnectionNumber, VecDeque<oneshot::Sender<HashPermit>>>,
     /// The connection that had the last turn.
     last: ConnectionNumber,
 }
 
 /// A permit to hash one password. Dropping it passes it to the next waiting caller.
-struct Turn(Option<PasswordQueue>);
+struct HashPermit(Option<PasswordQueue>);
 
 impl PasswordQueue {
     /// A queue with turns for half of the processors.
     pub(crate) fn new() -> PasswordQueue {
         let processors = available_parallelism().map_or(1, usize::from);
-        PasswordQueue::of((processors / 2).clamp(1, TURNS_MAX))
+        PasswordQueue::of((processors / 2).clamp(1, CONCURRENT_HASHES_MAX))
     }
 
     fn of(free: usize) -> PasswordQueue {
@@ -88,12 +88,12 @@ impl PasswordQueue {
         done.await.map_err(|why| failed(&why))
     }
 
-    async fn take(&self, user: &str, connection: ConnectionNumber) -> Result<Turn, Status> {
+    async fn take(&self, user: &str, connection: ConnectionNumber) -> Result<HashPermit, Status> {
         let turn = {
             let mut queue = self.0.lock();
             if queue.free > 0 {
                 queue.free -= 1;
-                return Ok(Turn(Some(self.clone())));
+                return Ok(HashPermit(Some(self.clone())));
             }
             queue.wait(user, connection)?
         };
@@ -101,12 +101,12 @@ impl PasswordQueue {
     }
 }
 
-impl Drop for Turn {
+impl Drop for HashPermit {
     fn drop(&mut self) {
         let Some(turns) = self.0.take() else { return };
         let mut queue = turns.0.lock();
         while let Some(next) = queue.next() {
-            match next.send(Turn(Some(turns.clone()))) {
+            match next.send(HashPermit(Some(turns.clone()))) {
                 Ok(()) => return,
                 // That caller does not wait any more.
                 Err(mut turn) => turn.0 = None,
@@ -121,7 +121,7 @@ impl Queue {
         &mut self,
         user: &str,
         connection: ConnectionNumber,
-    ) -> Result<oneshot::Receiver<Turn>, Status> {
+    ) -> Result<oneshot::Receiver<HashPermit>, Status> {
         let user_queue = self.users.entry(user.to_owned()).or_default();
         let waiting = user_queue.connections.entry(connection).or_default();
         if waiting.len() >= WAITING_MAX {
@@ -135,7 +135,7 @@ impl Queue {
         Ok(turn)
     }
 
-    fn next(&mut self) -> Option<oneshot::Sender<Turn>> {
+    fn next(&mut self) -> Option<oneshot::Sender<HashPermit>> {
         let user = next_key(&self.users, &self.last)?;
         let user_queue = self.users.get_mut(&user)?;
         let connection = next_key(&user_queue.connections, &user_queue.last)?;
@@ -167,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    type Taking<'a> = BoxFuture<'a, Result<Turn, Status>>;
+    type Taking<'a> = BoxFuture<'a, Result<HashPermit, Status>>;
 
     /// Callers that wait in this order, by user and connection.
     fn callers<'a>(turns: &'a PasswordQueue, callers: &[(&'a str, u64)]) -> Vec<Taking<'a>> {
@@ -179,7 +179,9 @@ mod tests {
         callers.iter().map(take).collect()
     }
 
-    fn poll(taking: &mut (impl Future<Output = Result<Turn, Status>> + Unpin)) -> Option<Turn> {
+    fn poll(
+        taking: &mut (impl Future<Output = Result<HashPermit, Status>> + Unpin),
+    ) -> Option<HashPermit> {
         let mut cx = Context::from_waker(Waker::noop());
         match std::pin::Pin::new(taking).poll(&mut cx) {
             Poll::Ready(turn) => Some(turn.unwrap()),
@@ -189,7 +191,7 @@ mod tests {
 
     /// Passes a turn on until no caller waits; returns the order in which the callers had
     /// it.
-    fn order(turn: Turn, mut waiting: Vec<Option<Taking<'_>>>) -> Vec<usize> {
+    fn order(turn: HashPermit, mut waiting: Vec<Option<Taking<'_>>>) -> Vec<usize> {
         let mut order = Vec::new();
         let mut held = Some(turn);
         while held.take().is_some() {

@@ -1,4 +1,4 @@
-//! [`Queue`]: the queue behind a lock or an election. Each waiting client has a key under
+//! [`LockQueue`]: the queue behind a lock or an election. Each waiting client has a key under
 //! the same prefix. The client with the oldest key holds the lock or has won the election;
 //! each of the others waits until the key before its own is deleted.
 //!
@@ -33,7 +33,7 @@ const LEASE_TTL: i64 = 60;
 /// The queue of keys under the prefix of one lock or election, accessed with one caller's
 /// credentials.
 #[derive(Clone)]
-pub(crate) struct Queue {
+pub(crate) struct LockQueue {
     pub(super) member: Arc<Member>,
     keys: Arc<KvService>,
     credentials: Credentials,
@@ -51,7 +51,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Reads the responses to [`Queue::locate`].
+    /// Reads the responses to [`LockQueue::locate`].
     fn of(txn: pb::TxnResponse) -> Position {
         let mut found = txn.responses.into_iter().filter_map(|op| match op.response {
             Some(Reply::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
@@ -68,16 +68,16 @@ impl Position {
     }
 }
 
-impl Queue {
+impl LockQueue {
     /// The queue with this name, for one caller.
     pub(crate) fn new(
         member: Arc<Member>,
         keys: Arc<KvService>,
         credentials: Credentials,
         name: &[u8],
-    ) -> Queue {
+    ) -> LockQueue {
         let prefix = [name, b"/"].concat().into();
-        Queue { member, keys, credentials, prefix }
+        LockQueue { member, keys, credentials, prefix }
     }
 
     /// Returns the lease ID `id`, or grants a new lease if `id` is 0.
@@ -87,14 +87,14 @@ impl Queue {
         }
         let id = super::lease::random_id();
         let request = store::Request::LeaseGrant(pb::LeaseGrantRequest { ttl: LEASE_TTL, id });
-        self.member.identified(&self.credentials).await?;
+        self.member.authenticated_caller(&self.credentials).await?;
         let reply = self.member.propose_as(&self.credentials, request).await?;
         Ok(expect_reply!(reply, LeaseGrant).id)
     }
 
     /// Returns the same queue with the agent's credentials, which bypass permission checks.
-    pub(super) fn into_privileged(self) -> Queue {
-        Queue { credentials: Credentials::Agent, ..self }
+    pub(super) fn into_privileged(self) -> LockQueue {
+        LockQueue { credentials: Credentials::Agent, ..self }
     }
 
     /// Returns the queue key for a lease: the prefix, followed by the lease ID in hex.
@@ -207,22 +207,22 @@ impl Queue {
         key: Bytes,
         range_end: Bytes,
         from: i64,
-    ) -> Result<Changes, Status> {
+    ) -> Result<QueueWatch, Status> {
         let mut stream = self.member.replica.watch(self.member.watch_options());
-        stream.belongs_to(self.member.holder(&self.credentials).await?);
+        stream.belongs_to(self.member.watch_owner(&self.credentials).await?);
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision: from, ..Default::default() };
         let request_union = Some(RequestUnion::CreateRequest(create));
         stream.request(pb::WatchRequest { request_union });
-        Ok(Changes { stream })
+        Ok(QueueWatch { stream })
     }
 
     /// Watches all keys of the queue from a revision on.
-    pub(crate) async fn watch_all(&self, from: i64) -> Result<Changes, Status> {
+    pub(crate) async fn watch_all(&self, from: i64) -> Result<QueueWatch, Status> {
         self.watch(self.prefix.clone(), self.end(), from).await
     }
 
-    /// Returns the two reads that yield a [`Position`]: the key itself, and [`Queue::one_key`].
+    /// Returns the two reads that yield a [`Position`]: the key itself, and [`LockQueue::one_key`].
     fn locate(
         &self,
         key: &Bytes,
@@ -270,11 +270,11 @@ impl Queue {
 }
 
 /// A watch on keys of a lock or election queue.
-pub(crate) struct Changes {
+pub(crate) struct QueueWatch {
     stream: WatchStream,
 }
 
-impl Changes {
+impl QueueWatch {
     /// Waits for the next events; `None` if the watcher was cancelled, for example by a compaction.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
         loop {

@@ -20,19 +20,19 @@ pub(crate) enum Connection {
 }
 
 /// Checks membership changes against the member list and the state of each member's connection.
-pub(crate) struct Quorum<'a> {
+pub(crate) struct QuorumCheck<'a> {
     members: &'a [Member],
     connection: &'a dyn Fn(u64) -> Connection,
 }
 
-impl<'a> Quorum<'a> {
+impl<'a> QuorumCheck<'a> {
     /// A check for these members. The member that serves the request has a stable connection
     /// to itself.
     pub(crate) fn new(
         members: &'a [Member],
         connection: &'a dyn Fn(u64) -> Connection,
-    ) -> Quorum<'a> {
-        Quorum { members, connection }
+    ) -> QuorumCheck<'a> {
+        QuorumCheck { members, connection }
     }
 
     /// Refuses to add a member if quorum could be lost.
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn a_voter_is_added_only_if_quorum_is_kept() {
         let add = |kinds: &str, up: u64, is_learner| {
-            Quorum::new(&members(kinds), &up_to(up)).may_add(is_learner)
+            QuorumCheck::new(&members(kinds), &up_to(up)).may_add(is_learner)
         };
         assert_eq!(add("V", 1, false), Ok(()));
         assert_eq!(add("V", 1, true), Ok(()));
@@ -139,8 +139,9 @@ mod tests {
 
     #[test]
     fn a_voter_is_removed_only_if_quorum_is_kept() {
-        let remove =
-            |kinds: &str, up: u64, id| Quorum::new(&members(kinds), &up_to(up)).may_remove(id, 1);
+        let remove = |kinds: &str, up: u64, id| {
+            QuorumCheck::new(&members(kinds), &up_to(up)).may_remove(id, 1)
+        };
         assert_eq!(remove("V", 1, 1), Err(status::NOT_ENOUGH_STARTED));
         assert_eq!(remove("Vl", 1, 1), Err(status::NOT_ENOUGH_STARTED));
         assert_eq!(remove("Vl", 1, 2), Ok(()));
@@ -151,14 +152,14 @@ mod tests {
         assert_eq!(remove("VVV", 3, 2), Ok(()));
         assert_eq!(remove("V", 1, 9), Ok(()), "a missing member is refused elsewhere");
         let new = |id| if id == 1 { Connection::Stable } else { Connection::New };
-        let refused = Quorum::new(&members("VVV"), &new).may_remove(3, 1);
+        let refused = QuorumCheck::new(&members("VVV"), &new).may_remove(3, 1);
         assert_eq!(refused, Err(status::UNHEALTHY), "it is up, and not for long");
     }
 
     #[test]
     fn a_dead_learner_is_promoted_only_if_quorum_is_kept() {
         let promote =
-            |kinds: &str, up, id| Quorum::new(&members(kinds), &up_to(up)).may_promote(id);
+            |kinds: &str, up, id| QuorumCheck::new(&members(kinds), &up_to(up)).may_promote(id);
         assert_eq!(promote("Vl", 1, 2), Err(status::LEARNER_NOT_READY));
         assert_eq!(promote("VVVl", 2, 4), Err(status::LEARNER_NOT_READY));
         assert_eq!(promote("VVVl", 3, 4), Ok(()));
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_promoted_learner_counts_as_started() {
-        let promote = |kinds: &str, id| Quorum::new(&members(kinds), &up_to(9)).may_promote(id);
+        let promote =
+            |kinds: &str, id| QuorumCheck::new(&members(kinds), &up_to(9)).may_promote(id);
         assert_eq!(promote("Vl", 2), Ok(()));
         assert_eq!(promote("Vvl", 3), Ok(()));
         assert_eq!(promote("Vvvl", 4), Err(status::NOT_ENOUGH_STARTED));

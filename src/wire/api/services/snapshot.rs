@@ -20,55 +20,55 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::turns::Turns;
+use crate::api::memory::turns::FairSemaphore;
 use crate::api::status;
-use crate::net::chunked::Chunked;
+use crate::net::chunked::ChunkedWriter;
 use kat_core::budget;
 use kat_core::replica::Meter;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
 /// The size of a snapshot chunk, in bytes, as in etcd.
-const PIECE_BYTES: usize = 32 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 32 << 10;
 
 /// The maximum number of chunks queued for a client; beyond it, the snapshot's thread waits.
-const PIECES_WAITING_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// The maximum number of concurrent snapshots. Each has a thread, and keeps the store from freeing
 /// deleted rows. Further clients wait until a snapshot ends.
 const SNAPSHOTS_MAX: usize = 8;
 
 /// How long a client may read nothing while other clients wait for a snapshot slot.
-const GRACE: Duration = Duration::from_secs(10);
+const READ_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The average time that a client may take per chunk, which is 64 KiB per second.
-const TIME_PER_PIECE: Duration = Duration::from_millis(500);
+const TIME_PER_CHUNK: Duration = Duration::from_millis(500);
 /// How often a waiting client checks for a snapshot whose client reads too slowly.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 
 /// The snapshots that are being sent.
 pub(crate) struct Snapshots {
-    room: Turns,
-    running: Mutex<Vec<Weak<Mutex<PieceQueue>>>>,
+    room: FairSemaphore,
+    running: Mutex<Vec<Weak<Mutex<ChunkQueue>>>>,
 }
 
-type Piece = Result<SnapshotResponse, Status>;
+type SnapshotChunk = Result<SnapshotResponse, Status>;
 
 /// The queue of unsent chunks of one snapshot.
-struct PieceQueue {
+struct ChunkQueue {
     /// `None` once the client has lost its snapshot slot.
-    pieces: Option<mpsc::Receiver<Piece>>,
+    pieces: Option<mpsc::Receiver<SnapshotChunk>>,
     /// The deadline after which the client counts as too slow.
     until: Instant,
 }
 
 /// The response stream of one snapshot.
-pub(crate) struct Pieces(Arc<Mutex<PieceQueue>>);
+pub(crate) struct SnapshotChunks(Arc<Mutex<ChunkQueue>>);
 
 impl Snapshots {
     /// No snapshots yet.
     pub(crate) fn new() -> Snapshots {
         Snapshots {
-            room: Turns::new(budget::scaled(4 * SNAPSHOTS_MAX).clamp(2, SNAPSHOTS_MAX)),
+            room: FairSemaphore::new(budget::scaled(4 * SNAPSHOTS_MAX).clamp(2, SNAPSHOTS_MAX)),
             running: Mutex::default(),
         }
     }
@@ -80,11 +80,11 @@ impl Snapshots {
         member: Arc<Member>,
         version: String,
         hold: impl FnOnce() -> H,
-    ) -> Result<Pieces, Status> {
+    ) -> Result<SnapshotChunks, Status> {
         let reclaim = || self.reclaim(Instant::now());
         let room = self.room.acquire_or_reclaim(1, RECLAIM_EVERY, reclaim).await;
-        let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
-        let queue = PieceQueue { pieces: Some(pieces), until: Instant::now() + GRACE };
+        let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let queue = ChunkQueue { pieces: Some(pieces), until: Instant::now() + READ_GRACE_PERIOD };
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
@@ -93,7 +93,7 @@ impl Snapshots {
             meter.run(|| send(&member, version, &out));
             drop((held, room));
         });
-        Ok(Pieces(queue))
+        Ok(SnapshotChunks(queue))
     }
 
     /// Ends the snapshot of the slowest client, if it is too slow.
@@ -107,13 +107,13 @@ impl Snapshots {
     }
 }
 
-impl PieceQueue {
+impl ChunkQueue {
     /// Whether the client's deadline has passed while chunks wait for it.
     fn is_late(&self, now: Instant) -> bool {
         self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<SnapshotChunk>> {
         let Some(pieces) = &mut self.pieces else {
             // A closed channel ends the stream after this error.
             self.pieces = Some(mpsc::channel(1).1);
@@ -121,16 +121,16 @@ impl PieceQueue {
         };
         let polled = pieces.poll_recv(cx);
         if polled.is_ready() {
-            self.until = (self.until + TIME_PER_PIECE).min(Instant::now() + GRACE);
+            self.until = (self.until + TIME_PER_CHUNK).min(Instant::now() + READ_GRACE_PERIOD);
         }
         polled
     }
 }
 
-impl Stream for Pieces {
-    type Item = Piece;
+impl Stream for SnapshotChunks {
+    type Item = SnapshotChunk;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SnapshotChunk>> {
         self.0.lock().poll_next(cx)
     }
 }
@@ -158,7 +158,7 @@ struct Splitter {
 impl Splitter {
     /// Returns the writer for a file of `remaining` bytes. The first chunk gets the header.
     fn begin(&mut self, mut remaining: u64, mut header: Option<ResponseHeader>) -> impl Write {
-        Chunked::new(PIECE_BYTES, move |piece| {
+        ChunkedWriter::new(SNAPSHOT_CHUNK_BYTES, move |piece| {
             self.hash.update(&piece);
             remaining -= piece.len() as u64;
             self.send(header.take(), piece, remaining)
@@ -193,14 +193,14 @@ mod tests {
     async fn only_the_slowest_client_loses_its_snapshot() {
         let snapshots = Snapshots::new();
         let begin = |until| {
-            let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
-            let queue = Arc::new(Mutex::new(PieceQueue { pieces: Some(pieces), until }));
+            let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
+            let queue = Arc::new(Mutex::new(ChunkQueue { pieces: Some(pieces), until }));
             snapshots.running.lock().push(Arc::downgrade(&queue));
-            (out, Pieces(queue))
+            (out, SnapshotChunks(queue))
         };
         let now = Instant::now();
         let (slow, mut unread) = begin(now);
-        let (quick, mut read) = begin(now + GRACE);
+        let (quick, mut read) = begin(now + READ_GRACE_PERIOD);
         let (idle, _reader) = begin(now);
         for out in [&slow, &quick] {
             out.send(Ok(SnapshotResponse::default())).await.unwrap();
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(lost.message(), "etcdserver: too many requests");
         assert!(unread.next().await.is_none());
         assert!(read.next().await.unwrap().is_ok());
-        snapshots.reclaim(now + GRACE);
+        snapshots.reclaim(now + READ_GRACE_PERIOD);
         assert!(!quick.is_closed(), "it has read all pieces");
     }
 
@@ -243,8 +243,8 @@ mod tests {
     fn pieces_count_down_to_zero_and_the_hash_comes_last() {
         for (bytes, remaining) in [
             (4096, vec![0, 0]),
-            (PIECE_BYTES, vec![0, 0]),
-            (2 * PIECE_BYTES + 4096, vec![36_864, 4096, 0, 0]),
+            (SNAPSHOT_CHUNK_BYTES, vec![0, 0]),
+            (2 * SNAPSHOT_CHUNK_BYTES + 4096, vec![36_864, 4096, 0, 0]),
         ] {
             let pieces = cut(bytes);
             let sent: Vec<_> = pieces.iter().map(|piece| piece.remaining_bytes).collect();
@@ -258,9 +258,9 @@ mod tests {
         let (out, pieces) = mpsc::channel(1);
         drop(pieces);
         let version = String::new();
-        let remaining = 2 * PIECE_BYTES as u64;
+        let remaining = 2 * SNAPSHOT_CHUNK_BYTES as u64;
         let mut splitter = Splitter { out, version, hash: Sha256::new() };
-        let outcome = splitter.begin(remaining, None).write_all(&[0; PIECE_BYTES + 1]);
+        let outcome = splitter.begin(remaining, None).write_all(&[0; SNAPSHOT_CHUNK_BYTES + 1]);
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

@@ -25,18 +25,18 @@ const LISTS_MAX: usize = 128;
 const OP_BYTES: usize = 320;
 
 /// Returns the maximum number of compares and operations in a txn, including its nested txns.
-pub(crate) fn total_max(ops_max: usize) -> usize {
+pub(crate) fn total_ops_max(ops_max: usize) -> usize {
     ops_max.saturating_mul(LISTS_MAX)
 }
 
 /// Refuses an encoded txn with a list that is too long, or with too many operations in total.
 /// Returns the memory, in bytes, that its operations use once they are decoded.
-pub(crate) fn txn(message: &[u8], ops_max: usize) -> Result<usize, Refusal> {
-    let mut left = total_max(ops_max);
+pub(crate) fn check_encoded_txn(message: &[u8], ops_max: usize) -> Result<usize, Refusal> {
+    let mut left = total_ops_max(ops_max);
     if has_too_many(message, ops_max, &mut left, DEPTH_MAX) {
         Err(status::TOO_MANY_OPS)
     } else {
-        Ok(OP_BYTES * (total_max(ops_max) - left))
+        Ok(OP_BYTES * (total_ops_max(ops_max) - left))
     }
 }
 
@@ -123,7 +123,11 @@ mod tests {
                     pb::TxnRequest { failure: puts(count), ..Default::default() },
                 ] {
                     let message = nest(txn, depth).encode_to_vec();
-                    assert_eq!(super::txn(&message, 3).is_err(), is_refused, "{depth} {count}");
+                    assert_eq!(
+                        check_encoded_txn(&message, 3).is_err(),
+                        is_refused,
+                        "{depth} {count}"
+                    );
                 }
             }
         }
@@ -138,19 +142,19 @@ mod tests {
             txn = pb::TxnRequest { success, ..Default::default() };
         }
         let message = txn.encode_to_vec();
-        assert!(super::txn(&message, 10).is_ok(), "1110 are fewer than 1280");
+        assert!(check_encoded_txn(&message, 10).is_ok(), "1110 are fewer than 1280");
         let success = vec![op(Op::RequestTxn(txn)); 2];
         let message = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
-        assert_eq!(super::txn(&message, 10), Err(status::TOO_MANY_OPS));
+        assert_eq!(check_encoded_txn(&message, 10), Err(status::TOO_MANY_OPS));
     }
 
     #[test]
     fn malformed_messages_pass() {
         for bytes in [&b"\x12\x7f"[..], b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff", b"\x13", b""] {
-            assert!(txn(bytes, 1).is_ok(), "{bytes:?}");
+            assert!(check_encoded_txn(bytes, 1).is_ok(), "{bytes:?}");
         }
         // Fields of other types are skipped.
         let odd = [&b"\x38\x05\x41\0\0\0\0\0\0\0\0\x45\0\0\0\0"[..], &[0x12, 0].repeat(2)].concat();
-        assert!(txn(&odd, 1).is_err() && txn(&odd, 2).is_ok());
+        assert!(check_encoded_txn(&odd, 1).is_err() && check_encoded_txn(&odd, 2).is_ok());
     }
 }

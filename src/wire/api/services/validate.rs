@@ -16,10 +16,10 @@ use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 
-type Checked = Result<(), Refusal>;
+type ValidationResult = Result<(), Refusal>;
 
 /// Checks a range, alone or in a txn.
-pub(crate) fn range(request: &pb::RangeRequest) -> Checked {
+pub(crate) fn range(request: &pb::RangeRequest) -> ValidationResult {
     has_key(&request.key)?;
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
@@ -27,7 +27,7 @@ pub(crate) fn range(request: &pb::RangeRequest) -> Checked {
 }
 
 /// Checks a range whose response is a stream.
-pub(crate) fn range_stream(request: &pb::RangeRequest) -> Checked {
+pub(crate) fn range_stream(request: &pb::RangeRequest) -> ValidationResult {
     range(request)?;
     let is_by_key =
         request.sort_order() == SortOrder::Ascend && request.sort_target() == SortTarget::Key;
@@ -46,7 +46,7 @@ pub(crate) fn has_filters(request: &pb::RangeRequest) -> bool {
 }
 
 /// Checks a put, alone or in a txn.
-pub(crate) fn put(request: &pb::PutRequest) -> Checked {
+pub(crate) fn put(request: &pb::PutRequest) -> ValidationResult {
     has_key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
         return Err(status::VALUE_PROVIDED);
@@ -58,12 +58,12 @@ pub(crate) fn put(request: &pb::PutRequest) -> Checked {
 }
 
 /// Checks a deletion, alone or in a txn.
-pub(crate) fn delete_range(request: &pb::DeleteRangeRequest) -> Checked {
+pub(crate) fn delete_range(request: &pb::DeleteRangeRequest) -> ValidationResult {
     has_key(&request.key)
 }
 
 /// Checks a txn: first the fields of all operations, then whether a key is written twice.
-pub(crate) fn txn(request: &pb::TxnRequest, ops_max: usize) -> Checked {
+pub(crate) fn txn(request: &pb::TxnRequest, ops_max: usize) -> ValidationResult {
     txn_fields(request, ops_max)?;
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
@@ -79,13 +79,13 @@ pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, Refusal> {
     if urls.is_empty() { Err(status::MEMBER_BAD_URLS) } else { Ok(urls) }
 }
 
-fn has_key(key: &Bytes) -> Checked {
+fn has_key(key: &Bytes) -> ValidationResult {
     if key.is_empty() { Err(status::EMPTY_KEY) } else { Ok(()) }
 }
 
 /// Validates the compares and operations of a txn. A nested txn may have `ops_max` operations per
 /// list, less the length of its parent's longest list.
-fn txn_fields(request: &pb::TxnRequest, ops_max: usize) -> Checked {
+fn txn_fields(request: &pb::TxnRequest, ops_max: usize) -> ValidationResult {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = ops_max.checked_sub(longest).ok_or(status::TOO_MANY_OPS)?;
     for compare in &request.compare {
@@ -140,7 +140,7 @@ impl<'a> Writes<'a> {
 
     /// Adds the writes of a nested txn. Only one of its branches runs, so both may write the same
     /// key.
-    fn nest(&mut self, txn: &'a pb::TxnRequest) -> Checked {
+    fn nest(&mut self, txn: &'a pb::TxnRequest) -> ValidationResult {
         let success = Writes::of(&txn.success)?;
         let failure = Writes::of(&txn.failure)?;
         for &key in &success.puts {
@@ -154,7 +154,7 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
-    fn put(&mut self, key: &'a [u8]) -> Checked {
+    fn put(&mut self, key: &'a [u8]) -> ValidationResult {
         if self.deletions.contains(key) || !self.puts.insert(key) {
             return Err(status::DUPLICATE_KEY);
         }

@@ -17,17 +17,17 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
 use crate::api::load::counts::Counts;
-use crate::api::load::subject::{Subject, WATCH};
+use crate::api::load::subject::{CallSubject, WATCH};
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
-use crate::api::memory::intake::Kept;
-use crate::api::memory::unsent::Unsent;
+use crate::api::memory::intake::StreamMemory;
+use crate::api::memory::unsent::UnsentBytes;
 use crate::api::methods::Kind;
-use crate::api::metrics::calls::Call;
-use crate::api::services::encoded::{self, Encoded};
+use crate::api::metrics::calls::MethodMetrics;
+use crate::api::services::encoded::{self, PlaceholderStream};
 use crate::api::services::events;
 use crate::api::status;
-use kat_core::replica::{Outgoing, WatchStream};
+use kat_core::replica::{OutgoingResponse, WatchStream};
 use kat_core::store::EventRows;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
@@ -36,7 +36,7 @@ use kat_proto::etcdserverpb::watch_server::Watch;
 /// The service `Watch`.
 pub(crate) struct WatchService {
     member: Arc<Member>,
-    call: Arc<Call>,
+    call: Arc<MethodMetrics>,
 }
 
 impl WatchService {
@@ -47,7 +47,7 @@ impl WatchService {
     }
 }
 
-type Responses = Encoded<pb::WatchResponse>;
+type Responses = PlaceholderStream<pb::WatchResponse>;
 
 #[tonic::async_trait]
 impl Watch for WatchService {
@@ -60,7 +60,9 @@ impl Watch for WatchService {
         let options = self.member.watch_options();
         let is_compressed = encoded::is_compressed(&request);
         let session = Session {
-            kept: Kept::new(Unsent::of(&request).and_then(|unsent| unsent.intake.clone()).as_ref()),
+            kept: StreamMemory::new(
+                UnsentBytes::of(&request).and_then(|unsent| unsent.intake.clone()).as_ref(),
+            ),
             credentials: Credentials::of(&request),
             tally: SharedTally::of_stream(&request),
             requests: Some(request.into_inner()),
@@ -79,18 +81,20 @@ struct Session {
     credentials: Credentials,
     tally: SharedTally,
     /// The memory reservation of the stream's watchers.
-    kept: Kept,
+    kept: StreamMemory,
     /// `None` once the client has ended its stream of requests.
     requests: Option<Streaming<pb::WatchRequest>>,
     /// The last step read a request, so the next one prefers responses.
     prefers_responses: bool,
     responses: WatchStream,
     member: Arc<Member>,
-    call: Arc<Call>,
+    call: Arc<MethodMetrics>,
 }
 
 impl Session {
-    async fn step(mut self: Box<Session>) -> Result<Option<(Outgoing, Box<Session>)>, Status> {
+    async fn step(
+        mut self: Box<Session>,
+    ) -> Result<Option<(OutgoingResponse, Box<Session>)>, Status> {
         let response = loop {
             let Some(requests) = &mut self.requests else {
                 break self.responses.next_outgoing().await;
@@ -122,7 +126,7 @@ impl Session {
         // Stream-wide progress notifications and cancellations have no key range, and are not
         // counted.
         if let Some(range) = self.responses.range_of(outgoing.response.watch_id) {
-            let subject = Subject::new(WATCH, &range.from, range.to.as_deref().unwrap_or(&[0]));
+            let subject = CallSubject::new(WATCH, &range.from, range.to.as_deref().unwrap_or(&[0]));
             let bytes = outgoing.response.encoded_len()
                 + outgoing.rows.as_ref().map_or(0, EventRows::bytes);
             let (events, bytes_out) = (outgoing.events() as u64, bytes as u64);
@@ -142,8 +146,10 @@ impl Session {
                 self.call.received.inc();
                 let mut permission = self.check_permission(&request).await;
                 if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    let (subject, bytes) =
-                        (Subject::new(WATCH, &create.key, &create.range_end), create.encoded_len());
+                    let (subject, bytes) = (
+                        CallSubject::new(WATCH, &create.key, &create.range_end),
+                        create.encoded_len(),
+                    );
                     let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
                     self.tally.count_watch(subject, counts);
                     let more = self.responses.watcher_bytes() + 2 * bytes + 1;
@@ -173,7 +179,7 @@ impl Session {
         // An empty key means the first possible key.
         let first = Bytes::from_static(&[0]);
         let key = if create.key.is_empty() { &first } else { &create.key };
-        let holder = self.member.holder(&self.credentials).await?;
+        let holder = self.member.watch_owner(&self.credentials).await?;
         self.member.reader().may_read(&holder.caller, key, &create.range_end)?;
         self.responses.belongs_to(holder);
         Ok(())

@@ -21,13 +21,13 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::api::tokens::keys::{BadKeys, Keys, Unsigned};
+use crate::api::tokens::keys::{BadKeys, Keys, SignError};
 
 /// The maximum number of cached tokens. At this number the cache is cleared.
-const REMEMBERED_MAX: usize = 1024;
+const CACHED_TOKENS_MAX: usize = 1024;
 
 /// The name of the claim with the password's fingerprint, and the fingerprint's length in bytes.
-const PASSWORD: &str = "password";
+const PASSWORD_CLAIM: &str = "password";
 const MARK_BYTES: usize = 12;
 
 /// Base64 as etcd reads it: without padding, and with any trailing bits.
@@ -54,14 +54,14 @@ pub(crate) struct TokenContent {
     pub(crate) user: String,
     /// The auth revision at which the token was issued.
     pub(crate) auth_revision: u64,
-    /// The fingerprint of the password for which the token was issued (see `mark`); tokens of stock
-    /// etcd have none.
+    /// The fingerprint of the password for which the token was issued (see `password_fingerprint`);
+    /// tokens of stock etcd have none.
     pub(crate) password: Option<String>,
 }
 
 /// Returns a fingerprint that changes with the password and does not reveal it: the truncated
 /// SHA-256 of the password's salted hash.
-pub(crate) fn mark(password_hash: &[u8]) -> String {
+pub(crate) fn password_fingerprint(password_hash: &[u8]) -> String {
     BASE64.encode(&Sha256::digest(password_hash)[..MARK_BYTES])
 }
 
@@ -98,14 +98,14 @@ impl Jwt {
     }
 
     /// Issues a token for a user who has logged in.
-    pub(crate) fn sign(&self, known: &TokenContent) -> Result<String, Unsigned> {
+    pub(crate) fn sign(&self, known: &TokenContent) -> Result<String, SignError> {
         let until = now_nanos().saturating_add(self.ttl_nanos.into());
         let expires = i64::try_from(until.div_euclid(1_000_000_000)).unwrap_or(i64::MAX);
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let TokenContent { user, auth_revision, password } = known;
         let mut claims = json!({ "exp": expires, "revision": auth_revision, "username": user });
         if let Some(password) = password {
-            claims[PASSWORD] = json!(password);
+            claims[PASSWORD_CLAIM] = json!(password);
         }
         let part = |value: &Value| BASE64.encode(value.to_string());
         let text = format!("{}.{}", part(&header), part(&claims));
@@ -114,7 +114,7 @@ impl Jwt {
     }
 
     /// The content of a token that was verified before, if it is still valid.
-    pub(crate) fn recall(&self, token: &str) -> Option<TokenContent> {
+    pub(crate) fn cached_content(&self, token: &str) -> Option<TokenContent> {
         let remembered = self.remembered.lock();
         remembered.get(token)?.valid_at(now_seconds())
     }
@@ -124,7 +124,7 @@ impl Jwt {
         let claims = self.claims(token)?;
         let found = claims.valid_at(now_seconds())?;
         let mut remembered = self.remembered.lock();
-        if remembered.len() >= REMEMBERED_MAX {
+        if remembered.len() >= CACHED_TOKENS_MAX {
             remembered.clear();
         }
         remembered.insert(token.to_owned(), claims);
@@ -153,8 +153,8 @@ impl Jwt {
         };
         let known = TokenContent {
             user: claims.get("username")?.as_str()?.to_owned(),
-            auth_revision: whole(claims.get("revision")?.as_f64()?),
-            password: claims.get(PASSWORD).and_then(Value::as_str).map(str::to_owned),
+            auth_revision: to_revision(claims.get("revision")?.as_f64()?),
+            password: claims.get(PASSWORD_CLAIM).and_then(Value::as_str).map(str::to_owned),
         };
         Some(Claims { known, not_before: time("nbf")?, expires: time("exp")? })
     }
@@ -176,7 +176,7 @@ impl Claims {
     clippy::cast_sign_loss,
     reason = "a number out of range becomes the nearest revision"
 )]
-fn whole(number: f64) -> u64 {
+fn to_revision(number: f64) -> u64 {
     number as u64
 }
 
@@ -200,7 +200,11 @@ mod tests {
     }
 
     fn known(user: &str, auth_revision: u64) -> TokenContent {
-        TokenContent { user: user.into(), auth_revision, password: Some(mark(b"hash")) }
+        TokenContent {
+            user: user.into(),
+            auth_revision,
+            password: Some(password_fingerprint(b"hash")),
+        }
     }
 
     /// A signed token with any header and claims.
@@ -215,9 +219,9 @@ mod tests {
     fn a_token_is_verified_with_the_same_key_only() {
         let (ours, same, other) = (jwt("a", HOUR), jwt("a", 0), jwt("b", HOUR));
         let token = ours.sign(&known("alice", 7)).unwrap();
-        assert_eq!(same.recall(&token), None);
+        assert_eq!(same.cached_content(&token), None);
         assert_eq!(same.verify(&token), Some(known("alice", 7)));
-        assert_eq!(same.recall(&token), Some(known("alice", 7)));
+        assert_eq!(same.cached_content(&token), Some(known("alice", 7)));
         assert_eq!(other.verify(&token), None);
         assert_eq!(ours.verify(&token[..token.len() - 2]), None);
         assert_eq!(ours.verify(&format!("{token}.")), None);
@@ -241,7 +245,7 @@ mod tests {
         let expires = Some(1.0);
         let claims = Claims { known: known("alice", 1), not_before: None, expires };
         jwt.remembered.lock().insert("old".into(), claims);
-        assert_eq!(jwt.recall("old"), None);
+        assert_eq!(jwt.cached_content("old"), None);
     }
 
     #[test]
@@ -276,7 +280,7 @@ mod tests {
     #[test]
     fn the_number_of_remembered_tokens_is_limited() {
         let jwt = jwt("a", HOUR);
-        for revision in 0..=REMEMBERED_MAX as u64 {
+        for revision in 0..=CACHED_TOKENS_MAX as u64 {
             let token = jwt.sign(&known("alice", revision)).unwrap();
             assert!(jwt.verify(&token).is_some());
         }

@@ -29,14 +29,14 @@ pub struct BadKeys(pub String);
 
 /// Why a token cannot be signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unsigned {
+pub(crate) enum SignError {
     /// There is only a public key.
     VerifyOnly,
     /// The key does not fit the method.
     UnfitKey,
 }
 
-type Sign = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, Unsigned> + Send + Sync>;
+type Sign = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, SignError> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
 /// A signing method with its keys.
@@ -69,7 +69,7 @@ impl Keys {
     }
 
     /// Signs a text.
-    pub(crate) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, Unsigned> {
+    pub(crate) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, SignError> {
         (self.sign)(text)
     }
 
@@ -123,8 +123,8 @@ fn signing<S: Send + Sync + 'static>(
     sign: impl Fn(&S, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
 ) -> Sign {
     Box::new(move |text| {
-        let signer = signer.as_ref().ok_or(Unsigned::VerifyOnly)?;
-        sign(signer, text).ok_or(Unsigned::UnfitKey)
+        let signer = signer.as_ref().ok_or(SignError::VerifyOnly)?;
+        sign(signer, text).ok_or(SignError::UnfitKey)
     })
 }
 

@@ -33,10 +33,10 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// The longest pause between probes of a member that rejects them, since it logs each rejection.
 const OPAQUE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The time after which a probe counts as late, and the extra time until it times out.
-const LATE_AFTER: Duration = Duration::from_secs(1);
-const LATE_MAX: Duration = Duration::from_secs(3);
+const PROBE_LATE_AFTER: Duration = Duration::from_secs(1);
+const PROBE_EXTRA_WAIT: Duration = Duration::from_secs(3);
 /// How long a member must be down, and another serving, before the first one's calls are ended.
-const LEAVE_AFTER: Duration = Duration::from_secs(3);
+const FAILOVER_AFTER: Duration = Duration::from_secs(3);
 
 /// A member's state according to its last probe. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +106,7 @@ impl Health {
     }
 
     fn has_lasted(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.since) >= LEAVE_AFTER
+        now.saturating_duration_since(self.since) >= FAILOVER_AFTER
     }
 }
 
@@ -242,11 +242,11 @@ impl Prober {
             Ok(channel) => channel,
             Err(why) => return (State::Unreachable, why.to_string()),
         };
-        let mut reading = Box::pin(read(channel.clone()));
-        let mut outcome = timeout(LATE_AFTER, &mut reading).await;
+        let mut reading = Box::pin(probe_read(channel.clone()));
+        let mut outcome = timeout(PROBE_LATE_AFTER, &mut reading).await;
         if outcome.is_err() {
             on_late();
-            outcome = timeout(LATE_MAX, reading).await;
+            outcome = timeout(PROBE_EXTRA_WAIT, reading).await;
         }
         let (state, why) = match outcome {
             Err(_elapsed) => return (State::Silent, "it does not respond".to_owned()),
@@ -306,7 +306,7 @@ async fn keep_probing(backends: Weak<Backends>, mut prober: Prober) {
 
 /// Succeeds if a member can serve a linearizable read. A member checks permissions after it has
 /// reached a quorum, so an authentication or permission error counts as success.
-pub(crate) async fn read(channel: Channel) -> Result<(), Status> {
+pub(crate) async fn probe_read(channel: Channel) -> Result<(), Status> {
     let range = pb::RangeRequest { key: "a".into(), count_only: true, ..Default::default() };
     let mut request = tonic::Request::new(range);
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));

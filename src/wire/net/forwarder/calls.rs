@@ -21,8 +21,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::backends::{Backend, Backends, State, read, reason};
-use super::replay::Replay;
+use super::backends::{Backend, Backends, State, probe_read, reason};
+use super::replay::ReplayableBody;
 use crate::net::channel::with_scheme;
 use crate::net::connector::{Connector, page};
 use crate::net::http2;
@@ -35,7 +35,7 @@ use kat_proto::report::causes;
 /// The timeout of the proxy's own calls.
 const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a forwarded call waits for a member to accept it, unless the client gives up earlier.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const MEMBER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pause before all members are tried again, unless one changes its state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The path prefix of calls that concern one member. These calls are not ended when the member
@@ -43,7 +43,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The error message for calls that the proxy ends because their member is down.
-const LEFT: &str = "the member cannot serve";
+const FAILOVER_MESSAGE: &str = "the member cannot serve";
 
 /// Forwards gRPC calls to the healthiest member, over connections that all clients share.
 pub(crate) struct Forwarder {
@@ -54,7 +54,7 @@ pub(crate) struct Forwarder {
 }
 
 /// The failure of one attempt to forward a call to a member.
-struct Failed {
+struct AttemptFailure {
     status: Status,
     /// Whether the member has stated that it did not execute the call.
     is_refused: bool,
@@ -72,7 +72,7 @@ impl Forwarder {
     /// Forwards a call with its metadata, and returns the response with its body still streaming.
     pub(crate) async fn call(&self, request: Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
-        let (body, begin) = (Replay::new(body), Instant::now());
+        let (body, begin) = (ReplayableBody::new(body), Instant::now());
         let mut changes = self.backends.changes();
         let mut status = no_endpoints();
         loop {
@@ -80,12 +80,12 @@ impl Forwarder {
             for backend in &ranked {
                 match self.send(backend, &head, body.attempt()).await {
                     Ok(response) => return Ok(response),
-                    Err(failed) if body.withdraw(failed.is_refused) => status = failed.status,
+                    Err(failed) if body.end_attempt(failed.is_refused) => status = failed.status,
                     Err(failed) => return Err(failed.status),
                 }
             }
             let has_voter = ranked.iter().any(|backend| backend.state() != State::Learner);
-            if !has_voter || begin.elapsed() >= WAIT_MAX {
+            if !has_voter || begin.elapsed() >= MEMBER_WAIT_MAX {
                 return Err(status);
             }
             timeout(RETRY_AFTER, changes.changed()).await.ok();
@@ -97,9 +97,9 @@ impl Forwarder {
         backend: &Arc<Backend>,
         head: &Parts,
         body: Body,
-    ) -> Result<Response, Failed> {
+    ) -> Result<Response, AttemptFailure> {
         let endpoint = &backend.url;
-        let failed = |why: &str, is_refused| Failed {
+        let failed = |why: &str, is_refused| AttemptFailure {
             status: Status::unavailable(format!("{endpoint}: {why}")),
             is_refused,
         };
@@ -109,7 +109,7 @@ impl Forwarder {
         let stays = path.starts_with(MAINTENANCE);
         let left = if stays { CancellationToken::new() } else { backend.left() };
         let response = match left.run_until_cancelled(self.connections.request(request)).await {
-            None => return Err(failed(LEFT, false)),
+            None => return Err(failed(FAILOVER_MESSAGE, false)),
             Some(Ok(response)) => response,
             Some(Err(why)) => {
                 if why.is_connect() {
@@ -123,15 +123,16 @@ impl Forwarder {
             && let Some((_, state)) = refusals.iter().find(|it| it.0.text() == status.message())
         {
             self.backends.report(backend, *state, status.message());
-            return Err(Failed { status, is_refused: true });
+            return Err(AttemptFailure { status, is_refused: true });
         }
         // Opening a watch changes nothing, so it can be repeated.
         if path == WATCH && is_replaceable(&self.backends, backend, response.headers()) {
-            return Err(failed(LEFT, true));
+            return Err(failed(FAILOVER_MESSAGE, true));
         }
         let left = Box::pin(left.cancelled_owned());
         let (backends, backend) = (Arc::clone(&self.backends), Arc::clone(backend));
-        Ok(response.map(|body| Body::new(Relayed { body: Some(body), left, backends, backend })))
+        Ok(response
+            .map(|body| Body::new(RelayedBody { body: Some(body), left, backends, backend })))
     }
 
     /// Succeeds if some member serves a linearizable read; otherwise the error gives the reason.
@@ -141,7 +142,7 @@ impl Forwarder {
         // The best member may have failed since its last probe.
         for (at, backend) in self.backends.ranked().await.iter().enumerate() {
             if outcome.is_err() && (at == 0 || !backend.state().is_down()) {
-                outcome = in_time(read(self.backends.channel(&backend.url)?)).await;
+                outcome = with_call_timeout(probe_read(self.backends.channel(&backend.url)?)).await;
             }
         }
         outcome
@@ -149,10 +150,11 @@ impl Forwarder {
 
     /// Fetches the voters' client URLs from the cluster, and forwards to them from now on. Returns
     /// the URLs if they have changed.
-    pub(crate) async fn update(&self) -> Result<Option<Vec<String>>, Status> {
+    pub(crate) async fn refresh_endpoints(&self) -> Result<Option<Vec<String>>, Status> {
         let mut client = ClusterClient::new(self.channel().await?);
         let list =
-            in_time(client.member_list(pb::MemberListRequest { linearizable: true })).await?;
+            with_call_timeout(client.member_list(pb::MemberListRequest { linearizable: true }))
+                .await?;
         let voters = list.into_inner().members.into_iter().filter(|member| !member.is_learner);
         let found: Vec<String> = voters.flat_map(|member| member.client_ur_ls).collect();
         Ok(Some(found).filter(|found| !found.is_empty() && self.backends.replace(found)))
@@ -166,7 +168,9 @@ impl Forwarder {
 }
 
 /// Runs one of the proxy's own calls with the timeout `OWN_CALL_TIMEOUT`.
-pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(crate) async fn with_call_timeout<T>(
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let outcome = timeout(OWN_CALL_TIMEOUT, Box::pin(call)).await;
     outcome.unwrap_or_else(|_elapsed| Err(Status::unavailable("the member does not respond")))
 }
@@ -195,14 +199,14 @@ fn is_replaceable(backends: &Backends, backend: &Backend, status: &HeaderMap) ->
 
 /// The body of a forwarded response. It ends with the status `Unavailable` if the member fails or
 /// the proxy abandons the member, so that clients reopen their watches and lease keep-alives.
-struct Relayed {
+struct RelayedBody {
     body: Option<Incoming>,
     left: Pin<Box<WaitForCancellationFutureOwned>>,
     backends: Arc<Backends>,
     backend: Arc<Backend>,
 }
 
-impl hyper::body::Body for Relayed {
+impl hyper::body::Body for RelayedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -218,10 +222,10 @@ impl hyper::body::Body for Relayed {
                 if !status.is_some_and(|it| is_replaceable(&self.backends, &self.backend, it)) {
                     return Poll::Ready(Some(Ok(frame)));
                 }
-                LEFT.to_owned()
+                FAILOVER_MESSAGE.to_owned()
             }
             Poll::Ready(Some(Err(why))) => reason(&why),
-            Poll::Pending if self.left.as_mut().poll(cx).is_ready() => LEFT.to_owned(),
+            Poll::Pending if self.left.as_mut().poll(cx).is_ready() => FAILOVER_MESSAGE.to_owned(),
             Poll::Pending => return Poll::Pending,
         };
         self.body = None;

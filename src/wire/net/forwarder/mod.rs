@@ -9,4 +9,4 @@ mod calls;
 mod replay;
 
 pub use self::backends::{Backends, State};
-pub(crate) use self::calls::{Forwarder, in_time};
+pub(crate) use self::calls::{Forwarder, with_call_timeout};

@@ -1,4 +1,5 @@
-//! [`Replay`]: the body of a request that can be sent again, as long as no member has accepted it.
+//! [`ReplayableBody`]: the body of a request that can be sent again, as long as no member has
+//! accepted it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,12 +11,12 @@ use hyper::body::Frame;
 use parking_lot::Mutex;
 
 /// The most request bytes buffered for retries, as in gRPC. A larger request is sent only once.
-const KEPT_BYTES_MAX: usize = 256 << 10;
+const REPLAY_BYTES_MAX: usize = 256 << 10;
 /// The overhead, in bytes, that each buffered chunk counts in addition to its length.
-const CHUNK_BYTES: usize = 64;
+const CHUNK_OVERHEAD_BYTES: usize = 64;
 
 /// A request body that can be sent again: it buffers the chunks read so far, until it is dropped.
-pub(super) struct Replay(Arc<Mutex<Recording>>);
+pub(super) struct ReplayableBody(Arc<Mutex<Recording>>);
 
 struct Recording {
     rest: Body,
@@ -34,11 +35,11 @@ struct Attempt {
     number: u64,
 }
 
-impl Replay {
-    pub(super) fn new(rest: Body) -> Replay {
+impl ReplayableBody {
+    pub(super) fn new(rest: Body) -> ReplayableBody {
         let chunks = Vec::new();
         let recording = Recording { rest, chunks, bytes: 0, is_kept: true, attempt: 0, read: 0 };
-        Replay(Arc::new(Mutex::new(recording)))
+        ReplayableBody(Arc::new(Mutex::new(recording)))
     }
 
     /// Starts a new attempt, and returns a body that replays the request from its beginning.
@@ -51,14 +52,14 @@ impl Replay {
 
     /// Ends the current attempt, and returns whether a retry is safe and possible. A retry is safe
     /// if the member has refused the call, or has received no byte of the body.
-    pub(super) fn withdraw(&self, is_refused: bool) -> bool {
+    pub(super) fn end_attempt(&self, is_refused: bool) -> bool {
         let mut recording = self.0.lock();
         recording.attempt += 1;
         recording.is_kept && (is_refused || recording.read == 0)
     }
 }
 
-impl Drop for Replay {
+impl Drop for ReplayableBody {
     fn drop(&mut self) {
         let mut recording = self.0.lock();
         recording.is_kept = false;
@@ -105,9 +106,9 @@ impl Recording {
     /// discard the buffer.
     fn record(&mut self, chunk: Option<&Bytes>) {
         self.read = self.read.saturating_add(1);
-        self.bytes = self.bytes.saturating_add(CHUNK_BYTES + chunk.map_or(0, Bytes::len));
+        self.bytes = self.bytes.saturating_add(CHUNK_OVERHEAD_BYTES + chunk.map_or(0, Bytes::len));
         match chunk {
-            Some(chunk) if self.is_kept && self.bytes <= KEPT_BYTES_MAX => {
+            Some(chunk) if self.is_kept && self.bytes <= REPLAY_BYTES_MAX => {
                 self.chunks.push(chunk.clone());
             }
             _ => (self.is_kept, self.chunks) = (false, Vec::new()),
@@ -127,18 +128,18 @@ mod tests {
     #[tokio::test]
     async fn a_request_is_repeated_whole_and_only_if_that_is_safe() {
         let chunks = futures::stream::iter(["a", "b", "c"].map(Ok::<_, Infallible>));
-        let replay = Replay::new(Body::from_stream(chunks));
+        let replay = ReplayableBody::new(Body::from_stream(chunks));
         let unread = replay.attempt();
-        assert!(replay.withdraw(false), "nothing was sent");
+        assert!(replay.end_attempt(false), "nothing was sent");
         assert!(to_bytes(unread, 9).await.is_err(), "an attempt that has ended sends nothing");
         replay.attempt().into_data_stream().next().await.unwrap().unwrap();
-        assert!(!replay.withdraw(false) && replay.withdraw(true));
+        assert!(!replay.end_attempt(false) && replay.end_attempt(true));
         let last = replay.attempt();
         drop(replay);
         assert_eq!(to_bytes(last, 9).await.unwrap(), "abc");
 
-        let long = Replay::new(Body::from(vec![0; KEPT_BYTES_MAX]));
-        assert_eq!(to_bytes(long.attempt(), usize::MAX).await.unwrap().len(), KEPT_BYTES_MAX);
-        assert!(!long.withdraw(true));
+        let long = ReplayableBody::new(Body::from(vec![0; REPLAY_BYTES_MAX]));
+        assert_eq!(to_bytes(long.attempt(), usize::MAX).await.unwrap().len(), REPLAY_BYTES_MAX);
+        assert!(!long.end_attempt(true));
     }
 }

@@ -17,14 +17,14 @@ fn listen() -> (TcpListener, String) {
     (socket.listen(8).unwrap(), address)
 }
 
-fn client(ca_file: Option<&Path>, proxy: Option<&str>) -> Outside {
+fn client(ca_file: Option<&Path>, proxy: Option<&str>) -> ExternalClient {
     let proxy = proxy.map(|address| format!("http://me:secret@{address}"));
     let variable = |name: &str| proxy.clone().filter(|_| name.starts_with("HTTP"));
-    Outside::new(ca_file, Proxies::new(variable, &[]))
+    ExternalClient::new(ca_file, Proxies::new(variable, &[]))
 }
 
 async fn put(
-    client: &Outside,
+    client: &ExternalClient,
     url: &str,
     bytes: usize,
     timeout: Duration,

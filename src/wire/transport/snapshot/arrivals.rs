@@ -1,4 +1,4 @@
-//! [`Arrivals`]: admits one incoming snapshot at a time, and tracks its progress.
+//! [`IncomingSnapshots`]: admits one incoming snapshot at a time, and tracks its progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,31 +7,31 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::failures::Failures;
-use super::room::Room;
+use super::failures::SnapshotFailures;
+use super::room::SnapshotSpace;
 
 /// The state of incoming snapshots, of which one is received at a time.
-pub(crate) struct Arrivals {
+pub(crate) struct IncomingSnapshots {
     turn: Arc<Semaphore>,
     /// The raft term of the latest snapshot, and the token that cancels its transfer.
     last: Mutex<(u64, CancellationToken)>,
     /// The latest snapshot's received bytes and total `size`; 0 before the first snapshot.
     arrived: AtomicU64,
     size: AtomicU64,
-    pub(crate) room: Room,
-    pub(super) failures: Arc<Failures>,
+    pub(crate) room: SnapshotSpace,
+    pub(super) failures: Arc<SnapshotFailures>,
 }
 
-impl Arrivals {
-    pub(crate) fn new() -> Arrivals {
+impl IncomingSnapshots {
+    pub(crate) fn new() -> IncomingSnapshots {
         let turn = Arc::new(Semaphore::new(1));
         let (arrived, size) = Default::default();
-        Arrivals {
+        IncomingSnapshots {
             turn,
             last: Mutex::default(),
             arrived,
             size,
-            room: Room::default(),
+            room: SnapshotSpace::default(),
             failures: Arc::default(),
         }
     }
@@ -83,7 +83,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_newer_leader_does_not_wait_for_an_older_one() {
-        let arrivals = Arrivals::new();
+        let arrivals = IncomingSnapshots::new();
         let (turn, end) = arrivals.begin(3).await.unwrap();
         assert!(arrivals.begin(2).await.is_none());
         assert!(!end.is_cancelled());

@@ -1,4 +1,4 @@
-//! [`Failures`]: snapshots that have arrived and could not be used.
+//! [`SnapshotFailures`]: snapshots that have arrived and could not be used.
 //!
 //! A raft leader resends its snapshot as soon as a transfer fails, and each transfer reads its
 //! whole store. After a few failures a learner gives up, and exits. A voter stays, because its vote
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::transport::refused::Refused;
+use crate::transport::refused::PeerError;
 
 /// The number of consecutive snapshot failures after which the cause counts as permanent.
 const FAILURES_MAX: u32 = 3;
@@ -21,29 +21,29 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 /// The failed snapshot imports since the last successful import.
 #[derive(Default)]
-pub(super) struct Failures {
-    last: Mutex<Option<Last>>,
+pub(super) struct SnapshotFailures {
+    last: Mutex<Option<LastFailure>>,
     /// The reason why this learner has given up.
     reason: OnceLock<String>,
     has_given_up: CancellationToken,
 }
 
-struct Last {
+struct LastFailure {
     count: u32,
     term: u64,
     at: Instant,
     why: String,
 }
 
-impl Failures {
+impl SnapshotFailures {
     /// Rejects a snapshot during the pause that follows repeated failures in the same term.
-    pub(super) fn admit(&self, term: u64, now: Instant) -> Result<(), Refused> {
+    pub(super) fn admit(&self, term: u64, now: Instant) -> Result<(), PeerError> {
         match &*self.last.lock() {
             Some(last)
                 if last.count >= FAILURES_MAX && last.term == term && now < last.at + PAUSE =>
             {
                 let text = format!("the last snapshots could not be used: {}", last.why);
-                Err(Refused(StatusCode::SERVICE_UNAVAILABLE, text.into()))
+                Err(PeerError(StatusCode::SERVICE_UNAVAILABLE, text.into()))
             }
             _ => Ok(()),
         }
@@ -52,7 +52,7 @@ impl Failures {
     pub(super) fn add(&self, term: u64, why: &str, is_voter: bool, now: Instant) {
         let mut last = self.last.lock();
         let count = last.as_ref().map_or(1, |last| last.count.saturating_add(1));
-        *last = Some(Last { count, term, at: now, why: why.to_owned() });
+        *last = Some(LastFailure { count, term, at: now, why: why.to_owned() });
         if count >= FAILURES_MAX && !is_voter {
             self.reason.get_or_init(|| why.to_owned());
             self.has_given_up.cancel();
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_learner_gives_up_after_failures_in_a_row() {
-        let (failures, now) = (Failures::default(), Instant::now());
+        let (failures, now) = (SnapshotFailures::default(), Instant::now());
         for _ in 0..2 {
             failures.clear();
             (1..FAILURES_MAX).for_each(|_| failures.add(2, "early", false, now));
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn a_voter_pauses_the_snapshots_of_one_leader() {
-        let (failures, now) = (Failures::default(), Instant::now());
+        let (failures, now) = (SnapshotFailures::default(), Instant::now());
         (0..FAILURES_MAX).for_each(|_| failures.add(2, "bad row", true, now));
         assert!(!failures.has_given_up.is_cancelled());
         assert!(failures.admit(2, now).unwrap_err().1.ends_with("bad row"));

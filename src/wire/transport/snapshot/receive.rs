@@ -22,14 +22,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::room;
-use crate::transport::codec::take_message;
-use crate::transport::identity::{DISK_BYTES, STORE_BYTES, text};
-use crate::transport::input::Input;
-use crate::transport::local::Local;
-use crate::transport::refused::Refused;
+use crate::transport::codec::read_prefixed;
+use crate::transport::identity::{DISK_BYTES_HEADER, STORE_BYTES_HEADER, header_text};
+use crate::transport::input::BodyReader;
+use crate::transport::local::LocalMember;
+use crate::transport::refused::PeerError;
 use crate::transport::transport::Transport;
 use kat_core::replica::stock::SNAP_BYTES_MAX;
-use kat_core::replica::{Received, Replica, Status};
+use kat_core::replica::{ReceivedSnapshot, Replica, Status};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
@@ -40,16 +40,16 @@ use kat_proto::units;
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The idle timeout of a snapshot transfer. It is long because the leader's disk may be slow.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most received chunks that may queue for the import; then reading the connection pauses.
-const PIECES_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// The bytes received between two checks of the free disk space, which other programs use too.
-const ROOM_CHECK_EVERY: u64 = 8 << 20;
+const SPACE_CHECK_EVERY_BYTES: u64 = 8 << 20;
 
 /// The polling interval while waiting for the transport to be attached to a replica.
-const ATTACHED_EVERY: Duration = Duration::from_millis(200);
+const ATTACH_POLL_EVERY: Duration = Duration::from_millis(200);
 
 impl Transport {
     /// Waits until this learner has given up on the snapshots of its leader, and returns why.
@@ -59,7 +59,7 @@ impl Transport {
             if let Ok(local) = self.attached() {
                 break Arc::clone(&local.arrivals.failures);
             }
-            sleep(ATTACHED_EVERY).await;
+            sleep(ATTACH_POLL_EVERY).await;
         };
         failures.given_up().await
     }
@@ -83,7 +83,7 @@ impl Transport {
             {
                 return *lacking.borrow();
             }
-            sleep(ATTACHED_EVERY).await;
+            sleep(ATTACH_POLL_EVERY).await;
         }
     }
 
@@ -104,21 +104,24 @@ impl Transport {
 pub(crate) async fn snapshot(
     State(transport): State<Transport>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, PeerError> {
     let local = transport.attached()?;
     let (head, body) = request.into_parts();
-    let log = |refused: &Refused| local.refusals.add(refused, &head.headers);
-    let is_etcd = local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES);
+    let log = |refused: &PeerError| local.refusals.add(refused, &head.headers);
+    let is_etcd =
+        local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES_HEADER);
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
-    let disk = text(&head.headers, &DISK_BYTES).and_then(|it| it.parse().ok()).unwrap_or(size);
-    let mut input = Input::new(body, SILENCE_MAX);
+    let disk = header_text(&head.headers, &DISK_BYTES_HEADER)
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(size);
+    let mut input = BodyReader::new(body, SNAPSHOT_IDLE_TIMEOUT);
     let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
     local.arrivals.failures.admit(message.term, Instant::now()).inspect_err(log)?;
-    let (term, sender) = (message.term, transport.name(MemberId(message.from)));
+    let (term, sender) = (message.term, transport.metric_label(MemberId(message.from)));
     let transfer = local.metrics.received_snapshots.begin(&sender);
     let busy = || {
         let text = "the member is stopping, or a newer snapshot is arriving";
-        Refused::new(StatusCode::SERVICE_UNAVAILABLE, text)
+        PeerError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     };
     let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
     // Check the space only now, after the previous snapshot has released its space.
@@ -128,13 +131,14 @@ pub(crate) async fn snapshot(
     end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
-    let (out, pieces) = mpsc::channel(PIECES_MAX);
+    let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let download =
         Download { local: Arc::clone(&local), sender: sender.clone(), index, size, disk, is_etcd };
     // Install in a separate task, so that a complete snapshot is used even if the connection ends.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
-        let installed = installer.install(message, Joiner { pieces, piece: Bytes::new() }).await;
+        let installed =
+            installer.install(message, ChunkReader { pieces, piece: Bytes::new() }).await;
         drop(turn);
         installed
     });
@@ -159,25 +163,29 @@ pub(crate) async fn snapshot(
 }
 
 /// Returns the snapshot's estimated size in bytes, which the leader must declare in a header.
-fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
-    let size = headers.get(STORE_BYTES).and_then(|size| size.to_str().ok()?.parse().ok());
-    size.ok_or(Refused::bad(
+fn declared_size(headers: &HeaderMap) -> Result<u64, PeerError> {
+    let size = headers.get(STORE_BYTES_HEADER).and_then(|size| size.to_str().ok()?.parse().ok());
+    size.ok_or(PeerError::bad(
         "the sender does not declare the size of its store: upgrade the sender, or move leadership",
     ))
 }
 
 /// Reads the raft message that precedes the snapshot data, and checks that the leader sent it.
-async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result<Message, Refused> {
+async fn read_message(
+    local: &LocalMember,
+    input: &mut BodyReader,
+    is_etcd: bool,
+) -> Result<Message, PeerError> {
     let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { MESSAGE_BYTES_MAX };
-    let read = take_message::<Message>(input, bytes_max).await;
+    let read = read_prefixed::<Message>(input, bytes_max).await;
     let (message, _) = read.map_err(|why| {
         let text = format!("failed to decode raft message ({why})");
-        Refused(StatusCode::BAD_REQUEST, text.into())
+        PeerError(StatusCode::BAD_REQUEST, text.into())
     })?;
     if message.r#type() != MessageType::MsgSnapshot {
-        return Err(Refused::bad("wrong raft message type"));
+        return Err(PeerError::bad("wrong raft message type"));
     }
-    let forbidden = |why| Refused::new(StatusCode::FORBIDDEN, why);
+    let forbidden = |why| PeerError::new(StatusCode::FORBIDDEN, why);
     local.check(&message).map_err(forbidden)?;
     // A member that has just started may not know the leader yet; the leader then retries.
     let Status { leader, term, .. } = local.replica.status();
@@ -187,15 +195,15 @@ async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result
     Ok(message)
 }
 
-fn failed(what: &str, why: &dyn std::fmt::Display) -> Refused {
+fn failed(what: &str, why: &dyn std::fmt::Display) -> PeerError {
     tracing::warn!(error = %why, "failed to {what}");
-    Refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
+    PeerError(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
 }
 
 /// An incoming snapshot transfer.
 #[derive(Clone)]
 struct Download {
-    local: Arc<Local>,
+    local: Arc<LocalMember>,
     sender: String,
     index: u64,
     /// The snapshot's size in bytes, as the sender has declared it. It may be wrong.
@@ -208,7 +216,7 @@ struct Download {
 
 impl Download {
     /// Passes the snapshot's chunks to the import, until the body ends or the import fails.
-    async fn receive(&self, mut input: Input, out: mpsc::Sender<Bytes>) -> io::Result<()> {
+    async fn receive(&self, mut input: BodyReader, out: mpsc::Sender<Bytes>) -> io::Result<()> {
         let Download { local, sender, index, size, .. } = self;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
@@ -218,13 +226,13 @@ impl Download {
         let (mut bytes, mut checked) = (0, 0);
         while let Some(piece) = input.next().await? {
             bytes += piece.len() as u64;
-            if bytes - checked >= ROOM_CHECK_EVERY {
+            if bytes - checked >= SPACE_CHECK_EVERY_BYTES {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
                 // Assume the worst: the rows received so far may be the incompressible ones.
                 let written = bytes.min(self.disk) + bytes.saturating_sub(*size);
                 let fits = local.arrivals.room.ensure(self.disk, written, free).await;
-                fits.map_err(|Refused(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
+                fits.map_err(|PeerError(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
             local.arrivals.set_progress(bytes, *size);
             if out.send(piece).await.is_err() {
@@ -239,7 +247,7 @@ impl Download {
 
     /// Imports the snapshot and hands it to the replica. Returns once it is installed, or discarded
     /// as unnecessary.
-    async fn install(&self, message: Message, stream: Joiner) -> io::Result<()> {
+    async fn install(&self, message: Message, stream: ChunkReader) -> io::Result<()> {
         let Download { local, sender, index, .. } = self;
         let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
         let import = move || match is_etcd {
@@ -268,8 +276,8 @@ impl Download {
 fn import_database(
     replica: &Replica,
     message: Message,
-    mut stream: Joiner,
-) -> io::Result<Received> {
+    mut stream: ChunkReader,
+) -> io::Result<ReceivedSnapshot> {
     replica.check_v2_keys(&message).map_err(io::Error::other)?;
     let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
     let bytes = io::copy(&mut stream, &mut file)?;
@@ -282,12 +290,12 @@ fn import_database(
 }
 
 /// A blocking `Read` over the chunks of a snapshot, which arrive through a channel.
-pub(crate) struct Joiner {
+pub(crate) struct ChunkReader {
     pub(crate) pieces: mpsc::Receiver<Bytes>,
     pub(crate) piece: Bytes,
 }
 
-impl io::Read for Joiner {
+impl io::Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
             let Some(piece) = self.pieces.blocking_recv() else { return Ok(0) };

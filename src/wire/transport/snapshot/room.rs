@@ -1,4 +1,4 @@
-//! [`Room`]: the disk space that an arriving snapshot needs beside the old store.
+//! [`SnapshotSpace`]: the disk space that an arriving snapshot needs beside the old store.
 //!
 //! A full disk would stop the member, and after the next start the snapshot would come again. So a
 //! snapshot that does not fit is rejected, after the program that runs the member has had a chance
@@ -12,7 +12,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::transport::refused::Refused;
+use crate::transport::refused::PeerError;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::units;
 
@@ -21,7 +21,7 @@ use kat_proto::units;
 const MARGIN_BYTES_MIN: u64 = 4 << 20;
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
 /// The engine's files exceed the size of their rows by less than `1 / OVERHEAD_PART`.
-const OVERHEAD_PART: u64 = 20;
+const OVERHEAD_DIVISOR: u64 = 20;
 /// How long a snapshot waits for space to be freed. The raft leader tries again later.
 const FREE_WITHIN: Duration = Duration::from_secs(20);
 
@@ -30,7 +30,7 @@ pub(crate) type FreeSpace = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// Checks, and tries to free, the disk space for incoming snapshots.
 #[derive(Default)]
-pub(crate) struct Room {
+pub(crate) struct SnapshotSpace {
     /// The callbacks that free disk space. They are called in order until the snapshot fits.
     pub(crate) free_space: Mutex<Vec<FreeSpace>>,
     claims: AtomicUsize,
@@ -39,7 +39,7 @@ pub(crate) struct Room {
 }
 
 /// Marks the free space as needed by a snapshot, until it is dropped.
-pub(crate) struct Claim<'a>(&'a Room);
+pub(crate) struct Claim<'a>(&'a SnapshotSpace);
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
@@ -47,7 +47,7 @@ impl Drop for Claim<'_> {
     }
 }
 
-impl Room {
+impl SnapshotSpace {
     pub(crate) fn claim(&self) -> Claim<'_> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         Claim(self)
@@ -64,8 +64,8 @@ impl Room {
         size: u64,
         arrived: u64,
         free: impl Fn() -> u64,
-    ) -> Result<(), Refused> {
-        let needed = space(size.max(arrived)) - arrived;
+    ) -> Result<(), PeerError> {
+        let needed = space_needed(size.max(arrived)) - arrived;
         // The engine has used a part of the margin by now, as intended.
         let least = if arrived == 0 { needed } else { needed - overhead(arrived) };
         let owners = self.free_space.lock().clone();
@@ -87,23 +87,23 @@ impl Room {
             "a snapshot of {size} needs {needed} of free space, and the disk has {free} left: \
              see kat-agent status"
         );
-        Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()))
+        Err(PeerError(StatusCode::INSUFFICIENT_STORAGE, text.into()))
     }
 }
 
 fn overhead(bytes: u64) -> u64 {
-    bytes / OVERHEAD_PART
+    bytes / OVERHEAD_DIVISOR
 }
 
 /// Returns the free space that a snapshot of this size needs.
-fn space(size: u64) -> u64 {
+fn space_needed(size: u64) -> u64 {
     size.saturating_add(overhead(size) + (size / 4).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX))
 }
 
 /// Returns the size of the largest snapshot that fits into this much free space.
 pub(crate) fn largest(free: u64) -> u64 {
     let bits = (0..u64::BITS).rev().map(|bit| 1 << bit);
-    bits.fold(0, |size, bit| if space(size | bit) <= free { size | bit } else { size })
+    bits.fold(0, |size, bit| if space_needed(size | bit) <= free { size | bit } else { size })
 }
 
 #[cfg(test)]
@@ -115,7 +115,7 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_needs_its_size_and_a_margin() {
         let fits = async |size: u64, arrived: u64, free: u64| {
-            Room::default().ensure(size << 20, arrived << 20, || free << 20).await.is_ok()
+            SnapshotSpace::default().ensure(size << 20, arrived << 20, || free << 20).await.is_ok()
         };
         assert!(fits(100, 0, 130).await && !fits(100, 0, 129).await);
         assert!(fits(1000, 0, 1114).await && !fits(1000, 0, 1113).await);
@@ -126,13 +126,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_owner_frees_space_before_a_snapshot_is_refused() {
-        let (room, free) = (Room::default(), Arc::new(AtomicU64::new(0)));
+        let (room, free) = (SnapshotSpace::default(), Arc::new(AtomicU64::new(0)));
         let disk = Arc::clone(&free);
         let free_space = move |needed: u64| disk.store(needed.min(200 << 20), Ordering::SeqCst);
         room.free_space.lock().push(Arc::new(free_space));
         let free = || free.load(Ordering::SeqCst);
         assert!(room.ensure(100 << 20, 0, free).await.is_ok());
-        let Refused(status, text) = room.ensure(200 << 20, 0, free).await.unwrap_err();
+        let PeerError(status, text) = room.ensure(200 << 20, 0, free).await.unwrap_err();
         assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE);
         assert!(text.contains("needs 260MiB") && text.contains("has 200MiB left"), "{text}");
     }

@@ -15,10 +15,10 @@ use tokio::sync::OwnedMutexGuard;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::source::{Form, Reading, read_store};
-use crate::transport::identity::{DISK_BYTES, STORE_BYTES};
-use crate::transport::local::Local;
-use crate::transport::urls::Urls;
+use super::source::{StoreFormat, StoreStream, read_store};
+use crate::transport::identity::{DISK_BYTES_HEADER, STORE_BYTES_HEADER};
+use crate::transport::local::LocalMember;
+use crate::transport::urls::PeerUrls;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The backoff between failed snapshot uploads to one member. Without it, uploads would repeat at
 /// once when the member lacks disk space, or when a full log makes each upload supersede the last.
 #[derive(Clone, Default)]
-pub(crate) struct Pace(Arc<tokio::sync::Mutex<Option<Pause>>>);
+pub(crate) struct UploadBackoff(Arc<tokio::sync::Mutex<Option<Pause>>>);
 
 #[derive(Clone, Copy)]
 struct Pause {
@@ -43,7 +43,7 @@ struct Attempt {
     has_succeeded: bool,
 }
 
-impl Pace {
+impl UploadBackoff {
     /// Waits for the previous upload to end, and begins a new attempt. During a backoff, waits
     /// until the backoff ends and returns `None`.
     async fn begin(&self) -> Option<Attempt> {
@@ -71,9 +71,9 @@ impl Drop for Attempt {
 
 /// The cancellation token of the newest snapshot upload to a member, the only one that raft tracks.
 #[derive(Default)]
-pub(crate) struct Newest(Mutex<CancellationToken>);
+pub(crate) struct NewestUpload(Mutex<CancellationToken>);
 
-impl Newest {
+impl NewestUpload {
     /// Cancels the previous upload, and returns the cancellation token for the new upload.
     pub(crate) fn begin(&self) -> CancellationToken {
         let next = CancellationToken::new();
@@ -107,12 +107,12 @@ impl<R: Fn(bool)> Drop for Outcome<R> {
 /// Sends a snapshot with its raft message. The upload stops when `replaced` is cancelled by a newer
 /// upload to the member.
 pub(crate) fn send(
-    local: Arc<Local>,
+    local: Arc<LocalMember>,
     to: MemberId,
-    urls: Arc<Urls>,
+    urls: Arc<PeerUrls>,
     message: Message,
     replaced: CancellationToken,
-    pace: Pace,
+    pace: UploadBackoff,
 ) -> impl Future<Output = ()> + Send + 'static {
     let raft = Arc::clone(&local);
     let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
@@ -139,7 +139,7 @@ pub(crate) fn send(
                 );
             }
             Err(error) => {
-                local.lost(to);
+                local.report_lost_messages(to);
                 tracing::warn!(
                     "snapshot-index" = index,
                     "remote-peer-id" = member,
@@ -153,23 +153,31 @@ pub(crate) fn send(
 }
 
 /// POSTs the raft message followed by the store, and returns the number of bytes sent.
-async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> io::Result<u64> {
+async fn upload(
+    local: &LocalMember,
+    urls: &PeerUrls,
+    message: &Message,
+    member: &str,
+) -> io::Result<u64> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let reader = local.replica.reader();
     let (bytes, is_compatible) = (reader.stream_bytes(), reader.is_compatible());
-    let form = if is_compatible { Form::Etcd } else { Form::Snapshot };
+    let form = if is_compatible { StoreFormat::Etcd } else { StoreFormat::Snapshot };
     let reading = read_store(&local.replica, form(message.clone()));
-    let Reading { mut pieces, thread } = reading.map_err(io::Error::other)?;
+    let StoreStream { mut pieces, thread } = reading.map_err(io::Error::other)?;
     tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
     // Counting the pages of a database takes long, and etcd hangs up after 5 s of silence.
     let first = futures::stream::iter(pieces.recv().await);
     let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
     let mut request = local.post("application/octet-stream");
     if !is_compatible {
-        request = request.header(STORE_BYTES, bytes).header(DISK_BYTES, reader.stored_bytes());
+        request = request
+            .header(STORE_BYTES_HEADER, bytes)
+            .header(DISK_BYTES_HEADER, reader.stored_bytes());
     }
     // No timeout: the peer responds once the snapshot is installed, and TCP detects a dead peer.
-    let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;
+    let answer =
+        local.client.exchange_short(&url, "/raft/snapshot", request, body, Duration::MAX).await;
     let answer = answer.inspect_err(|_why| urls.failed(&url))?;
     if answer.status == StatusCode::NO_CONTENT {
         return thread.await?;
@@ -188,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_pause_behind_failed_uploads_grows_until_one_succeeds() {
-        let pace = Pace::default();
+        let pace = UploadBackoff::default();
         let mut pauses = Vec::new();
         for _ in 0..5 {
             let attempt = pace.begin().await.unwrap();
@@ -209,7 +217,7 @@ mod tests {
 
     #[test]
     fn raft_hears_of_the_newest_upload_alone() {
-        let (newest, reports) = (Newest::default(), Mutex::new(Vec::new()));
+        let (newest, reports) = (NewestUpload::default(), Mutex::new(Vec::new()));
         let begin = |number| {
             let reports = &reports;
             let report = move |has_arrived| reports.lock().push((number, has_arrived));

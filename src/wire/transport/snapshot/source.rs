@@ -13,22 +13,22 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::net::chunked::Chunked;
-use crate::transport::codec::put;
+use crate::net::chunked::ChunkedWriter;
+use crate::transport::codec::write_prefixed;
 use kat_core::replica::Replica;
 use kat_core::store::Reader;
 use kat_proto::kat::peer::Message;
 
 /// The size, in bytes, of the chunks in which the store is sent.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The most chunks that may queue for the connection; then the reading thread blocks.
-const PIECES_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 
 const SUSPECT: &str = "the store of this member is damaged, disputed or being compared";
 
 /// The form in which a store is sent.
-pub(crate) enum Form {
+pub(crate) enum StoreFormat {
     /// Only the store's rows, for a repair.
     Rows,
     /// A raft snapshot message, followed by the store's rows.
@@ -38,7 +38,7 @@ pub(crate) enum Form {
 }
 
 /// A running read of the store for another member.
-pub(crate) struct Reading {
+pub(crate) struct StoreStream {
     /// The chunks of the store. Dropping the receiver ends the thread.
     pub(crate) pieces: mpsc::Receiver<io::Result<Bytes>>,
     /// The thread that reads the store. It returns the number of bytes produced.
@@ -46,11 +46,14 @@ pub(crate) struct Reading {
 }
 
 /// Starts reading the store on a thread. Fails if the store is damaged, disputed or being compared.
-pub(crate) fn read_store(replica: &Replica, form: Form) -> Result<Reading, &'static str> {
+pub(crate) fn read_store(
+    replica: &Replica,
+    form: StoreFormat,
+) -> Result<StoreStream, &'static str> {
     if !replica.may_send_store() {
         return Err(SUSPECT);
     }
-    let (replica, (out, pieces)) = (replica.clone(), mpsc::channel(PIECES_MAX));
+    let (replica, (out, pieces)) = (replica.clone(), mpsc::channel(QUEUED_CHUNKS_MAX));
     let thread = tokio::task::spawn_blocking(move || {
         let mut bytes = 0;
         let send = |piece: Bytes| {
@@ -68,22 +71,26 @@ pub(crate) fn read_store(replica: &Replica, form: Form) -> Result<Reading, &'sta
         }
         written.map(|()| bytes)
     });
-    Ok(Reading { pieces, thread })
+    Ok(StoreStream { pieces, thread })
 }
 
-fn write(reader: &Reader, form: Form, send: impl FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
-    let splitter = &mut Chunked::new(PIECE_BYTES, send);
+fn write(
+    reader: &Reader,
+    form: StoreFormat,
+    send: impl FnMut(Bytes) -> io::Result<()>,
+) -> io::Result<()> {
+    let splitter = &mut ChunkedWriter::new(CHUNK_BYTES, send);
     match form {
-        Form::Rows => reader.write_stream(splitter),
-        Form::Snapshot(message) => {
-            put(&message, &mut splitter.chunk);
+        StoreFormat::Rows => reader.write_stream(splitter),
+        StoreFormat::Snapshot(message) => {
+            write_prefixed(&message, &mut splitter.chunk);
             reader.write_stream(splitter)
         }
         // etcd takes the position and the members from the message, and the rest from the database.
-        Form::Etcd(mut message) => {
+        StoreFormat::Etcd(mut message) => {
             let written = reader.export_for_etcd(|view| {
                 message.snapshot = Some(view.raft_snapshot());
-                put(&message, &mut splitter.chunk);
+                write_prefixed(&message, &mut splitter.chunk);
                 splitter
             });
             let place = message.snapshot.and_then(|snapshot| snapshot.metadata);
@@ -115,7 +122,7 @@ mod tests {
         replica.ready().await.unwrap();
         let term = replica.status().term.0;
         let is_sent = |term| {
-            let form = Form::Etcd(Message { term, ..Message::default() });
+            let form = StoreFormat::Etcd(Message { term, ..Message::default() });
             write(replica.reader(), form, |_| Ok(())).is_ok()
         };
         assert_eq!([term - 1, term].map(is_sent), [false, true]);

@@ -8,8 +8,8 @@ use tokio::net::TcpListener;
 use super::nodes::{Node, PATIENCE, found, has, join, leader, propose, put, start, stop, until};
 use crate::net::client::{Client, request};
 use crate::transport::identity::Process;
-use crate::transport::known::{Known, admit};
-use crate::transport::urls::Urls;
+use crate::transport::known::{PeerRecord, admit};
+use crate::transport::urls::PeerUrls;
 use crate::transport::{Exclusion, identity};
 use kat_core::replica::{GENESIS, Peers as _};
 use kat_core::store::{Caller, Request};
@@ -69,9 +69,10 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
         let mut head = request(Method::POST);
         let headers = head.headers_mut().unwrap();
         headers.extend(identity::headers(cluster, MemberId(from), &[]));
-        headers.extend(process.map(|process| (identity::PROCESS, process.header())));
+        headers.extend(process.map(|process| (identity::PROCESS_HEADER, process.header())));
         let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
-        let answer = client.ask(&url, "/raft", head, body.into(), PATIENCE).await.unwrap();
+        let answer =
+            client.exchange_short(&url, "/raft", head, body.into(), PATIENCE).await.unwrap();
         (answer.status, answer.text())
     };
     // A stranger can post this. It neither stops the leader nor counts as a promise.
@@ -106,9 +107,9 @@ async fn a_founder_may_begin_to_serve_while_it_is_checked() {
     leader(&nodes).await;
     let (local, id) = (nodes[0].transport.attached().unwrap(), nodes[0].id());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let urls = Urls::from(vec![format!("http://{}", listener.local_addr().unwrap())]);
+    let urls = PeerUrls::from(vec![format!("http://{}", listener.local_addr().unwrap())]);
     let founder = Process { number: 7, term: Term(0), last: GENESIS.0 };
-    let check = async || admit(&local, id, (&Known::default(), &urls), Some(founder)).await;
+    let check = async || admit(&local, id, (&PeerRecord::default(), &urls), Some(founder)).await;
     let serve = async {
         // It is asked whether the member runs there, and does not answer.
         let asked = listener.accept().await.unwrap();
@@ -133,12 +134,12 @@ async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
     let attributes = MemberAttributes { member: id.0, name: "a".to_owned(), client_urls };
     propose(&nodes[0].replica, &Request::MemberAttributes(attributes)).await;
     until("the status has the log", || local.process().last > GENESIS.0).await;
-    let urls = Urls::from(vec![format!("http://{}", nodes[0].address)]);
+    let urls = PeerUrls::from(vec![format!("http://{}", nodes[0].address)]);
     let at_start = Process { term: Term(0), last: GENESIS.0, ..local.process() };
-    assert_eq!(admit(&local, id, (&Known::default(), &urls), Some(at_start)).await, Ok(()));
+    assert_eq!(admit(&local, id, (&PeerRecord::default(), &urls), Some(at_start)).await, Ok(()));
     // No entry has arrived since this request, although the term has risen.
     let restored = Process { term: GENESIS.1, ..local.process() };
-    let admitted = admit(&local, id, (&Known::default(), &urls), Some(restored)).await;
+    let admitted = admit(&local, id, (&PeerRecord::default(), &urls), Some(restored)).await;
     assert_eq!(admitted, Err(Exclusion::Outdated));
     stop(nodes).await;
 }

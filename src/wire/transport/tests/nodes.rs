@@ -13,7 +13,7 @@ use crate::api::{Listener, ListenerConfig, serve_peers};
 use crate::net::tls::{ClientTls, Tls, TlsOptions};
 use crate::transport::{Transport, TransportOptions};
 use kat_core::replica::{
-    Engines, Replica, Running, found_in_memory, join_in_memory, start_in_memory,
+    Engines, Replica, RunningMember, found_in_memory, join_in_memory, start_in_memory,
 };
 use kat_core::store::{Caller, Reply, Request};
 use kat_proto::etcdserverpb as pb;
@@ -37,7 +37,7 @@ pub(super) struct Node {
     pub(super) transport: Transport,
     pub(super) address: String,
     machine: Machine,
-    running: Running,
+    running: RunningMember,
     serving: Option<(CancellationToken, AbortOnDropHandle<()>)>,
 }
 
@@ -122,7 +122,7 @@ impl Node {
         let stop = CancellationToken::new();
         let (transport, until) = (self.transport.clone(), stop.clone());
         let serving = tokio::spawn(async move {
-            serve_peers(listener, transport.routes(), transport.runtime(), until).await;
+            serve_peers(listener, transport.peer_router(), transport.runtime(), until).await;
         });
         self.serving = Some((stop, AbortOnDropHandle::new(serving)));
     }

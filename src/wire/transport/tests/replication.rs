@@ -108,7 +108,7 @@ async fn a_transfer_of_the_store_is_known_while_it_lasts() {
     // It has said that it runs kat.
     let headers = identity::headers(nodes[0].replica.identity().cluster, learner, &[]);
     let local = transport.attached().unwrap();
-    let greet = || transport.recognise(&local, &headers).now_or_never();
+    let greet = || transport.check_process(&local, &headers).now_or_never();
     until("the learner is known", || greet().is_some() && transport.send(message.clone())).await;
     assert!(transport.sends_store_to(learner));
     assert!(transport.active_since(learner).is_none());

@@ -23,8 +23,8 @@ use super::nodes::{
 };
 use crate::net::client::{Client, request};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
-use crate::transport::posts::{REQUESTS_MAX, WAITING_MAX};
-use crate::transport::transport::LOOKUPS_MAX;
+use crate::transport::posts::{QUEUED_MESSAGES_MAX, REQUESTS_MAX};
+use crate::transport::transport::VERSION_CHECKS_MAX;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
 use kat_core::store::{Caller, Request};
@@ -41,11 +41,13 @@ async fn ask(
     (cluster, from): (ClusterId, u64),
     body: impl Into<Body>,
 ) -> (StatusCode, String) {
-    let mut head = request(method).header(identity::TO, identity::hex(node.id().0));
+    let mut head = request(method).header(identity::TO_HEADER, identity::hex(node.id().0));
     head.headers_mut().unwrap().extend(identity::headers(cluster, MemberId(from), &[]));
     let url = format!("http://{}", node.address);
-    let answer =
-        Client::new(None, None).ask(&url, path, head, body.into(), PATIENCE).await.unwrap();
+    let answer = Client::new(None, None)
+        .exchange_short(&url, path, head, body.into(), PATIENCE)
+        .await
+        .unwrap();
     (answer.status, answer.text())
 }
 
@@ -54,7 +56,8 @@ async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode,
     let mut head = request(Method::POST);
     head.headers_mut().unwrap().extend(headers);
     let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
-    let answer = client.ask(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
+    let answer =
+        client.exchange_short(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
     (answer.status, answer.text())
 }
 
@@ -62,7 +65,7 @@ async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode,
 fn unnamed(to: &Node, from: u64, url: &str) -> HeaderMap {
     let cluster = to.replica.identity().cluster;
     let mut headers = identity::headers(cluster, MemberId(from), &[url.to_owned()]);
-    headers.remove(crate::net::version::KAT);
+    headers.remove(crate::net::version::KAT_VERSION_HEADER);
     headers
 }
 
@@ -130,10 +133,11 @@ async fn stock_etcd_is_forbidden_only_after_its_removal() {
     // A snapshot of a member that does not lead.
     let (r#type, to) = (MessageType::MsgSnapshot.into(), node.id().0);
     let (mut body, mut head) = (BytesMut::new(), request(Method::POST));
-    codec::put(&Message { r#type, from, to, term: 1, ..Message::default() }, &mut body);
+    codec::write_prefixed(&Message { r#type, from, to, term: 1, ..Message::default() }, &mut body);
     head.headers_mut().unwrap().extend(stock.clone());
     let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
-    let answer = client.ask(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE).await;
+    let answer =
+        client.exchange_short(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE).await;
     assert_eq!(answer.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
     let remove = Request::MemberRemove(MemberRemove { member: from });
     node.replica.change_members(&Caller::default(), remove).await.unwrap();
@@ -152,16 +156,20 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
     let snapshot = |from: u64, term: u64| {
         let kind = MessageType::MsgSnapshot as i32;
         let mut body = BytesMut::new();
-        codec::put(&Message { r#type: kind, from, to: 1, term, ..Message::default() }, &mut body);
+        codec::write_prefixed(
+            &Message { r#type: kind, from, to: 1, term, ..Message::default() },
+            &mut body,
+        );
         body.extend_from_slice(b"no store");
         body.freeze()
     };
     let send = async |size: u64, body: Body| {
-        let mut head = request(Method::POST).header(identity::STORE_BYTES, size);
+        let mut head = request(Method::POST).header(identity::STORE_BYTES_HEADER, size);
         head.headers_mut().unwrap().extend(identity::headers(ours, MemberId(1), &[]));
         let url = format!("http://{}", node.address);
         let client = Client::new(None, None);
-        let answer = client.ask(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
+        let answer =
+            client.exchange_short(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
         (answer.status, answer.text())
     };
     let (status, text) = send(8, snapshot(1, term).into()).await;
@@ -187,7 +195,10 @@ async fn an_import_ends_with_its_connection_and_with_the_member() {
     let (node, imports) = (&nodes[0], &nodes[0].replica.counters().imports);
     let (kind, term) = (MessageType::MsgSnapshot as i32, node.replica.status().term.0);
     let mut body = BytesMut::new();
-    codec::put(&Message { r#type: kind, from: 1, to: 1, term, ..Message::default() }, &mut body);
+    codec::write_prefixed(
+        &Message { r#type: kind, from: 1, to: 1, term, ..Message::default() },
+        &mut body,
+    );
     let begin = async || {
         let line = "POST /raft/snapshot HTTP/1.1\r\nContent-Length: 999\r\nX-Kat-Store-Bytes: 999";
         let mut connection = open_request(node, 1, line).await;
@@ -235,13 +246,13 @@ async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
     });
     let (url, _server) = serve("/version", version).await;
     let sending = |_| send(&nodes[0], unnamed(&nodes[0], 9, &url), heartbeat(9, 1));
-    let mut answers: FuturesUnordered<_> = (0..LOOKUPS_MAX + 4).map(sending).collect();
+    let mut answers: FuturesUnordered<_> = (0..VERSION_CHECKS_MAX + 4).map(sending).collect();
     for _ in 0..4 {
         assert_eq!(answers.next().await.unwrap().0, StatusCode::PRECONDITION_FAILED);
     }
     end.cancel();
     answers.collect::<Vec<_>>().await;
-    assert!(asked.load(Ordering::Relaxed) <= LOOKUPS_MAX, "{asked:?}");
+    assert!(asked.load(Ordering::Relaxed) <= VERSION_CHECKS_MAX, "{asked:?}");
     stop(nodes).await;
 }
 
@@ -258,17 +269,17 @@ async fn a_slow_member_without_a_stream_gets_several_messages_at_once_and_no_lon
     });
     let (url, _server) = serve("/raft", receive).await;
     let (transport, cluster) = (&nodes[0].transport, nodes[0].replica.identity().cluster);
-    transport.learn(&identity::headers(cluster, MemberId(9), &[url]));
+    transport.add_unlisted_sender(&identity::headers(cluster, MemberId(9), &[url]));
     let offer = |count| {
         (0..count).filter(|_| transport.send(Message { to: 9, ..Message::default() })).count()
     };
     let have_arrived = |count| arrived.load(Ordering::Relaxed) == count;
     assert_eq!(offer(REQUESTS_MAX), REQUESTS_MAX);
     until("none waits for a response", || have_arrived(REQUESTS_MAX)).await;
-    assert_eq!(offer(WAITING_MAX + 1000), WAITING_MAX);
+    assert_eq!(offer(QUEUED_MESSAGES_MAX + 1000), QUEUED_MESSAGES_MAX);
     assert_eq!(metric(&nodes[0], "etcd_network_peer_sent_failures_total"), 1000.0);
     answer.cancel();
-    until("the others follow", || have_arrived(REQUESTS_MAX + WAITING_MAX)).await;
+    until("the others follow", || have_arrived(REQUESTS_MAX + QUEUED_MESSAGES_MAX)).await;
     stop(nodes).await;
 }
 
@@ -291,7 +302,7 @@ async fn a_stranger_cannot_end_a_member() {
     let (reply, mut replies) = mpsc::unbounded_channel();
     let refusal = post(move || async move {
         reply.send(()).unwrap();
-        let headers = [(identity::CLUSTER, identity::hex(ours.0))];
+        let headers = [(identity::CLUSTER_ID_HEADER, identity::hex(ours.0))];
         (StatusCode::CONFLICT, headers, Exclusion::Copied.reason())
     });
     let (url, _server) = serve("/raft", refusal).await;
@@ -353,7 +364,7 @@ async fn open_request(node: &Node, from: u64, line: &str) -> TcpStream {
     let cluster = node.replica.identity().cluster;
     let mut request = format!("{line}\r\nHost: a\r\n");
     let mut headers = identity::headers(cluster, MemberId(from), &[]);
-    headers.insert(identity::TO, identity::hex(node.id().0));
+    headers.insert(identity::TO_HEADER, identity::hex(node.id().0));
     for (name, value) in &headers {
         request += &format!("{name}: {}\r\n", value.to_str().unwrap());
     }
@@ -420,7 +431,9 @@ async fn a_client_without_a_certificate_is_no_member() {
         [(&secure, Some(member), true), (&secure, Some(stranger), false), (&plain, None, false)]
     {
         let get = request(Method::GET);
-        let found = Client::new(tls, None).ask(url, "/members", get, Body::empty(), PATIENCE).await;
+        let found = Client::new(tls, None)
+            .exchange_short(url, "/members", get, Body::empty(), PATIENCE)
+            .await;
         assert_eq!(found.is_ok(), is_admitted, "{url}");
     }
     stop(nodes).await;

@@ -37,7 +37,7 @@ fn nothing_expires_before_its_time() {
     let early = s(111) - Duration::from_nanos(1);
     assert_eq!(expired(&lessor, early), [0_i64; 0]);
     let left = Duration::from_nanos(1);
-    assert_eq!(lessor.remaining(LeaseId(1), early), Some(Remaining { granted: 10, left }));
+    assert_eq!(lessor.remaining(LeaseId(1), early), Some(RemainingTtl { granted: 10, left }));
     assert_eq!(expired(&lessor, s(111)), [1]);
     assert_eq!(lessor.remaining(LeaseId(1), s(111)).unwrap().left, Duration::ZERO);
 }
@@ -93,7 +93,7 @@ fn only_a_leader_keeps_time() {
     assert_eq!(expired(&lessor, s(1000)), [0_i64; 0]);
     assert_eq!(lessor.renew(LeaseId(1), s(1000)), None);
     let left = s(5);
-    let full = Some(Remaining { granted: 5, left });
+    let full = Some(RemainingTtl { granted: 5, left });
     assert_eq!(lessor.remaining(LeaseId(-2), s(1000)), full);
 
     lessor.promote(s(1000), EXTEND);

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::world::{World, ask_progress, cancel, create, delete, on, poll, put, txn};
 use crate::replica::watchers::WatchStream;
-use crate::store::{Applied, KeyRange, Request};
+use crate::store::{AppliedEntry, KeyRange, Request};
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kat_proto::mvccpb::KeyValue;
 
@@ -212,7 +212,7 @@ fn random_request(rng: &mut Rng) -> Request {
 fn write_down(
     truth: &mut BTreeMap<i64, Vec<Told>>,
     model: &mut BTreeMap<Bytes, KeyValue>,
-    applied: &Applied,
+    applied: &AppliedEntry,
 ) {
     for changes in &applied.changes {
         let mut told = Vec::new();

@@ -1,7 +1,7 @@
 //! What becomes of watchers when rights are reduced, and of those whose are not.
 
 use super::world::{World, create, on, poll, put, received};
-use crate::replica::watchers::{Holder, WatchStream};
+use crate::replica::watchers::{WatchOwner, WatchStream};
 use crate::store::{AccountChange as Change, Caller, Request};
 use kat_proto::authpb::Permission;
 use kat_proto::authpb::permission::Type;
@@ -72,7 +72,7 @@ fn stream_of(world: &World, user: &str) -> WatchStream {
     let auth_revision = if reader.is_auth_on() { reader.auth_revision() } else { 0 };
     let caller = Caller { user: user.to_owned(), auth_revision, ..Caller::default() };
     let mut stream = world.stream();
-    stream.belongs_to(Holder { caller, password: reader.password_mark(user) });
+    stream.belongs_to(WatchOwner { caller, password: reader.password_mark(user) });
     stream
 }
 

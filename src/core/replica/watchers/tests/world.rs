@@ -13,7 +13,8 @@ use crate::engine::Memory;
 use crate::replica::watchers::batch::BatchMemory;
 use crate::replica::watchers::{WatchOptions, WatchStream, Watchers};
 use crate::store::{
-    Applied, Caller, ENGINE, Genesis, Options, Reader, Request, Store, append_command, begin_entry,
+    AppliedEntry, Caller, ENGINE, Genesis, Options, Reader, Request, Store, append_command,
+    begin_entry,
 };
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
@@ -57,7 +58,7 @@ impl World {
     }
 
     /// Applies requests in one entry, and does not publish them.
-    pub(super) fn apply(&mut self, requests: Vec<Request>) -> Applied {
+    pub(super) fn apply(&mut self, requests: Vec<Request>) -> AppliedEntry {
         self.index.0 += 1;
         let mut entry = begin_entry();
         for request in requests {
@@ -66,7 +67,7 @@ impl World {
         self.store.apply(self.index, Term(1), &entry.into())
     }
 
-    pub(super) fn publish(&self, applied: Applied) {
+    pub(super) fn publish(&self, applied: AppliedEntry) {
         self.hub.recheck(&applied.reduced);
         self.hub.publish(applied.changes, self.revision());
     }

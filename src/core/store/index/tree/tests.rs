@@ -5,19 +5,21 @@ use std::ops::{Bound, ControlFlow};
 
 use proptest::prelude::*;
 
-use super::{BRANCH_MAX, Builder, Held, LEAF_MAX, Node, Run, Stamped, Tree};
+use super::{
+    BRANCH_CHILDREN_MAX, Builder, LEAF_ENTRIES_MAX, Node, QuotaBytes, Run, Tree, TreeValue,
+};
 
 /// How many stamps there are.
 const STAMPS: u32 = 1000;
 
 /// A part of the value, so that the rest can change without it.
-impl Stamped for u32 {
+impl TreeValue for u32 {
     fn stamp(&self) -> i64 {
         i64::from(self % STAMPS)
     }
 
-    fn held(&self) -> Held {
-        Held { live: self.stamp(), history: self.stamp() % 7 }
+    fn held(&self) -> QuotaBytes {
+        QuotaBytes { live: self.stamp(), history: self.stamp() % 7 }
     }
 }
 
@@ -88,7 +90,7 @@ fn put(tree: &mut Tree<u32>, key: &[u8], value: u32) -> Option<u32> {
 
 fn insert(tree: &mut Tree<u32>, model: &mut Model, key: Vec<u8>, value: u32, marked: bool) {
     let old = put(tree, &key, value);
-    tree.update(&key, |_| ((), marked, Held::default())).unwrap();
+    tree.update(&key, |_| ((), marked, QuotaBytes::default())).unwrap();
     assert_eq!(old, model.insert(key, (value, marked)).map(|(value, _)| value));
 }
 
@@ -102,7 +104,7 @@ fn play(tree: &mut Tree<u32>, model: &mut Model, step: Step) {
         Step::Mark(key, marked) => {
             if let Some((_, mark)) = model.get_mut(&key) {
                 *mark = marked;
-                tree.update(&key, |_| ((), marked, Held::default())).unwrap();
+                tree.update(&key, |_| ((), marked, QuotaBytes::default())).unwrap();
             }
         }
         Step::Update(key, new, marked) => {
@@ -145,7 +147,8 @@ fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
         expected.iter().filter(|(_, (_, marked))| *marked).count(),
         "count from {from:?} to {to:?}"
     );
-    let held = expected.iter().fold(Held::default(), |sum, (_, (value, _))| sum + value.held());
+    let held =
+        expected.iter().fold(QuotaBytes::default(), |sum, (_, (value, _))| sum + value.held());
     assert_eq!(tree.sum(from, to), (tree.count(from, to), held), "sum from {from:?} to {to:?}");
     let (skip, mut passed) = (held.history / 2, 0);
     let reached = inside(model, from, None).into_iter().find(|(_, (value, _))| {
@@ -180,7 +183,7 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
     match node {
         Node::Leaf(leaf) => {
             assert_eq!(leaf.keys.len(), leaf.values.len());
-            assert!(leaf.keys.len() <= LEAF_MAX);
+            assert!(leaf.keys.len() <= LEAF_ENTRIES_MAX);
             let keys: Vec<_> = (0..leaf.keys.len()).map(|at| leaf.keys.get(at).to_vec()).collect();
             assert!(is_root || !keys.is_empty());
             assert!(keys.is_sorted_by(|a, b| a < b));
@@ -191,7 +194,7 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
         }
         Node::Branch(branch) => {
             let len = branch.children.len();
-            assert!((2..=BRANCH_MAX).contains(&len));
+            assert!((2..=BRANCH_CHILDREN_MAX).contains(&len));
             assert_eq!((branch.separators.len() + 1, branch.summaries.len()), (len, len));
             let mut depths = Vec::new();
             let separators: Vec<_> =
@@ -263,7 +266,7 @@ fn a_hundred_thousand_keys_in_any_order_come_and_go() {
 #[test]
 fn a_tree_that_is_made_at_once_is_like_any_other() {
     // Leaves and branches that are just full, and with one too many.
-    let branch = u32::try_from(LEAF_MAX * BRANCH_MAX).unwrap();
+    let branch = u32::try_from(LEAF_ENTRIES_MAX * BRANCH_CHILDREN_MAX).unwrap();
     for len in [0, 1, 31, 32, branch, branch + 1, branch * 63 + 1, branch * 64 + 1] {
         let entry =
             |number: u32| (number.to_be_bytes().to_vec(), (number, number.is_multiple_of(3)));
@@ -294,7 +297,7 @@ fn ascending_keys_fill_their_leaves() {
             Node::Branch(branch) => nodes.extend(&branch.children),
         }
     }
-    assert_eq!(leaves, 100_000_usize.div_ceil(LEAF_MAX));
+    assert_eq!(leaves, 100_000_usize.div_ceil(LEAF_ENTRIES_MAX));
 }
 
 #[test]
@@ -324,7 +327,7 @@ fn a_search_for_what_is_new_passes_over_what_is_old() {
     }
     let seen = stamped(&tree, &[], None, 2);
     assert_eq!(seen.iter().filter(|(_, value)| *value == 2).count(), 10);
-    assert!(seen.len() <= 10 * LEAF_MAX, "{} entries were looked at", seen.len());
+    assert!(seen.len() <= 10 * LEAF_ENTRIES_MAX, "{} entries were looked at", seen.len());
 }
 
 #[test]

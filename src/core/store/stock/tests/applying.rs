@@ -6,7 +6,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::engine::Memory;
-use crate::store::stock::{Facts, Limits, Roster, Unreadable, begin_compatible, encode, subject};
+use crate::store::stock::{
+    EtcdMetadata, Limits, Roster, UnreadableEtcdData, begin_compatible, encode, subject,
+};
 use crate::store::{
     AccountChange, Caller, ENGINE, Genesis, Options, Rejection, Reply, Request, Store,
     append_command, begin_entry,
@@ -153,11 +155,11 @@ fn only_an_entry_of_kat_finishes_the_migration() {
 fn v2_data_and_unknown_requests_are_unreadable() {
     let read = |entry: Vec<u8>| subject(&Bytes::from(entry));
     read(v2("SYNC", "", "")).unwrap();
-    assert_eq!(read(v2("PUT", "/1/key", "value")), Err(Unreadable::V2Data));
+    assert_eq!(read(v2("PUT", "/1/key", "value")), Err(UnreadableEtcdData::V2Data));
     // Field 12, which etcd does not have.
-    assert!(matches!(read(vec![0x62, 0]), Err(Unreadable::Malformed(_))));
+    assert!(matches!(read(vec![0x62, 0]), Err(UnreadableEtcdData::Malformed(_))));
     let with_key = br#"{"Root":{"Children":{"1":{"Children":{"key":{"Value":"v"}}}}}}"#;
-    assert!(matches!(Roster::from_json(with_key), Err(Unreadable::V2Data)));
+    assert!(matches!(Roster::from_json(with_key), Err(UnreadableEtcdData::V2Data)));
 }
 
 #[test]
@@ -188,7 +190,8 @@ fn rows_that_the_clusters_version_does_not_update_do_not_count() {
         [("3.4.0", true, 0), ("3.5.0", true, 9), ("3.7.0", false, 9)]
     {
         let (storage, cluster_version) = (Some((3, 7)), Some(version.to_owned()));
-        let mut facts = Facts { storage, cluster_version, term: Term(9), ..Facts::default() };
+        let mut facts =
+            EtcdMetadata { storage, cluster_version, term: Term(9), ..EtcdMetadata::default() };
         facts.forget_outdated();
         assert_eq!((facts.needs_roster(), facts.term), (needs_roster, Term(term)), "{version}");
     }

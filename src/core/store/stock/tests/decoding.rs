@@ -8,7 +8,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::applying::{apply_entry, open, v2};
 use crate::engine::Memory;
-use crate::store::stock::{Review, Source, Votes, import, names};
+use crate::store::stock::{RaftConfiguration, TakeoverPosition, WalReview, import, names};
 use crate::store::{ENGINE, Options, Store, is_known_entry};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::{ClusterId, LogIndex, Term};
@@ -87,12 +87,12 @@ fn names_keep_their_bytes_through_the_store() {
     apply_entry(&mut store, entry(1104, &[&field(1, b"root"), &field(2, b"root")])).unwrap();
     apply_entry(&mut store, entry(1000, &[])).unwrap();
     let database = store.reader().export_for_etcd(|_| Vec::new()).unwrap();
-    let review = Review::new(Cursor::new(&database), None).unwrap();
+    let review = WalReview::new(Cursor::new(&database), None).unwrap();
     assert_eq!(review.locked_out_user().unwrap(), r"j\xfcrgen");
 
     let engine = Arc::new(Memory::new(ENGINE));
-    let (position, votes) = ((LogIndex(9), Term(1)), Votes::new(&[1], &[]).unwrap());
-    let source = Source { cluster: ClusterId(7), position, roster: None, votes };
+    let (position, votes) = ((LogIndex(9), Term(1)), RaftConfiguration::new(&[1], &[]).unwrap());
+    let source = TakeoverPosition { cluster: ClusterId(7), position, roster: None, votes };
     import(&*engine, Cursor::new(&database), &source).unwrap();
     let again = Store::open(engine, &Options::default()).unwrap();
     let roles = |store: &Store| store.reader().roles_of("non-utf8:6afc7267656e").unwrap();

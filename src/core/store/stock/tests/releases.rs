@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::applying::{apply, apply_entry, auth, open, ops};
-use crate::store::permissions::{Access, Rights};
-use crate::store::stock::{Release, Review, encode, encode_release};
+use crate::store::permissions::{Access, MergedPermissions};
+use crate::store::stock::{Release, WalReview, encode, encode_release};
 use crate::store::{AccountChange, Caller, KeyRange, Options, Rejection, Request, Store};
 use kat_proto::authpb::{Permission, UserAddOptions};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -147,7 +147,7 @@ fn a_review_finds_the_entries_that_depend_on_the_release() {
     ] {
         let store = secured(version);
         let database = store.reader().export_for_etcd(|_| Vec::new()).unwrap();
-        let mut review = Review::new(Cursor::new(database), Some(&version.to_owned())).unwrap();
+        let mut review = WalReview::new(Cursor::new(database), Some(&version.to_owned())).unwrap();
         let data = Bytes::from(entry(&store, user, request.clone()));
         let may_be_sent = review.may_be_sent(&data);
         for request in before {
@@ -161,7 +161,7 @@ fn a_review_finds_the_entries_that_depend_on_the_release() {
 #[test]
 fn a_permission_without_a_key_allows_nothing() {
     let stored = [permission("", "\0"), permission("", "z"), permission("z", "a")];
-    let rights = Rights::of(stored.iter());
+    let rights = MergedPermissions::of(stored.iter());
     for key in ["\0", "k", "z"] {
         assert!(!rights.of_access(Access::Write).holds(&KeyRange::new(&key.into(), &"".into())));
     }

@@ -3,7 +3,7 @@
 
 use super::super::counts::Address;
 use super::super::subject::WATCH;
-use super::super::tables::KEPT;
+use super::super::tables::KEPT_ENTRIES_MAX;
 use super::*;
 
 const CALL_WORK: u64 = 15_000;
@@ -27,7 +27,7 @@ fn call(load: &Load, second: u64, number: u32, op: &'static str, key: &str, work
     load.count(&record, load.began + Duration::from_secs(second));
 }
 
-fn report(load: &Load, by: By, second: u64) -> LoadReport {
+fn report(load: &Load, by: LoadGrouping, second: u64) -> LoadReport {
     let mut report = load.report_at(by, load.began + Duration::from_secs(second));
     report.entries.sort_by_key(|entry| std::cmp::Reverse(entry.counts.work));
     report
@@ -43,12 +43,14 @@ fn few_clients_are_counted_exactly_on_all_threads() {
             threads.spawn(move || (0..500).for_each(put));
         }
     });
-    for (by, entries) in [(By::Prefix, 20), (By::Client, 20), (By::Key, 1)] {
+    for (by, entries) in
+        [(LoadGrouping::Prefix, 20), (LoadGrouping::Client, 20), (LoadGrouping::Key, 1)]
+    {
         let report = report(&load, by, 50);
         let calls: u64 = report.entries.iter().map(|entry| entry.counts.calls).sum();
         assert_eq!((calls, report.entries.len(), report.is_estimate), (10_000, entries, false));
     }
-    assert!(report(&load, By::Watch, 50).entries.is_empty());
+    assert!(report(&load, LoadGrouping::Watch, 50).entries.is_empty());
 }
 
 #[test]
@@ -57,13 +59,13 @@ fn a_load_fades_and_is_gone_after_a_minute() {
     (0..100).for_each(|_| call(&load, 1, 1, "put", "/old/x", CALL_WORK));
     (0..30).for_each(|_| call(&load, 31, 2, "put", "/new/x", CALL_WORK));
     let seen = |second| {
-        let entries = report(&load, By::Prefix, second).entries.into_iter();
+        let entries = report(&load, LoadGrouping::Prefix, second).entries.into_iter();
         entries.map(|it| format!("{} {}", it.key.unwrap(), it.counts.calls)).collect::<Vec<_>>()
     };
     assert_eq!(seen(32), ["/new/ 30", "/old/ 100"]);
     assert_eq!(seen(61), ["/new/ 30"]);
     assert!(seen(91).is_empty());
-    assert_eq!(report(&load, By::Prefix, 3599).seconds, 59.0);
+    assert_eq!(report(&load, LoadGrouping::Prefix, 3599).seconds, 59.0);
 }
 
 #[test]
@@ -79,20 +81,32 @@ fn memory_is_bounded_and_the_heaviest_is_found_among_any_number() {
             call(&load, second, 200_000 + at, "get", "/hot/x", CALL_WORK);
         }
         let current = load.shards[SHARD.with(|shard| *shard)].0.lock();
-        assert!(current.tables.all().iter().all(|table| table.entries.len() <= 2 * KEPT));
+        assert!(
+            current.tables.all().iter().all(|table| table.entries.len() <= 2 * KEPT_ENTRIES_MAX)
+        );
     }
-    let [clients, prefixes, keys] = [By::Client, By::Prefix, By::Key].map(|by| {
-        let report = report(&load, by, 71);
-        assert!(report.is_estimate && report.entries.len() <= 2 * KEPT, "{by:?}");
-        // 7,900 calls of each were in the last minute; an estimate is never too high.
-        assert!((4000..=7900).contains(&report.entries[0].counts.calls), "{:?}", report.entries[0]);
-        report.entries[0].clone()
-    });
+    let [clients, prefixes, keys] = [LoadGrouping::Client, LoadGrouping::Prefix, LoadGrouping::Key]
+        .map(|by| {
+            let report = report(&load, by, 71);
+            assert!(report.is_estimate && report.entries.len() <= 2 * KEPT_ENTRIES_MAX, "{by:?}");
+            // 7,900 calls of each were in the last minute; an estimate is never too high.
+            assert!(
+                (4000..=7900).contains(&report.entries[0].counts.calls),
+                "{:?}",
+                report.entries[0]
+            );
+            report.entries[0].clone()
+        });
     assert_eq!(clients.client, client(1));
     assert_eq!((prefixes.key.unwrap(), keys.key.unwrap()), ("/hot/".into(), "/hot/x".into()));
     let steps = load.steps.lock();
     assert!(steps.len() <= WEIGHTS.len());
-    assert!(steps.values().flat_map(Tables::all).all(|table| table.entries.capacity() <= 2 * KEPT));
+    assert!(
+        steps
+            .values()
+            .flat_map(Tables::all)
+            .all(|table| table.entries.capacity() <= 2 * KEPT_ENTRIES_MAX)
+    );
 }
 
 #[test]
@@ -100,7 +114,7 @@ fn one_heavy_call_gets_an_entry_in_a_full_table() {
     let load = Load::new(Instant::now());
     (0..5000).for_each(|at| call(&load, 1, 100 + at, "get", &format!("/{at}/x"), CALL_WORK));
     call(&load, 1, 1, "list", "/all/", 20_000_000);
-    let first = report(&load, By::Client, 2).entries.remove(0);
+    let first = report(&load, LoadGrouping::Client, 2).entries.remove(0);
     assert_eq!((first.client, first.key.as_deref()), (client(1), Some("/all/")));
 }
 

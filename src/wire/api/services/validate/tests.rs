@@ -26,7 +26,7 @@ fn both(success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
     pb::TxnRequest { compare: Vec::new(), success: wrap(success), failure: wrap(failure) }
 }
 
-fn check(ops: Vec<Op>) -> Checked {
+fn check(ops: Vec<Op>) -> ValidationResult {
     txn(&both(ops, Vec::new()), 128)
 }
 
