@@ -138,6 +138,16 @@ pub struct Lifecycle {
     lock: Lock,
 }
 
+/// Registers the query handlers that need no task of their own.
+fn register_queries(member: &Member) {
+    let (api, transport) = (member.api(), member.peers());
+    status::register(member.observer());
+    queries::register(transport);
+    api.register_queries();
+    versions::register(member.replica(), transport);
+    top::register(transport, api.load());
+}
+
 impl Lifecycle {
     /// Serves other members and the metrics from now on, and starts the tasks of every member.
     pub fn start(
@@ -156,11 +166,7 @@ impl Lifecycle {
         let observer = member.observer();
         observer.watch_certificates(&peers);
         tasks.spawn(boxed(status::run(observer)));
-        status::register(observer);
-        queries::register(transport);
-        api.register_queries();
-        versions::register(replica, transport);
-        top::register(transport, api.load());
+        register_queries(&member);
         tasks.spawn(boxed(compaction::run(
             replica.clone(),
             upkeep.history,
