@@ -28,11 +28,12 @@ const EMPTY_DB_BYTES: u64 = 16 << 10;
 /// The temporary name of the marker while it is written.
 const STAGED_MARKER: &str = "snap.new";
 
-const MARKER_README: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
-                    serve an empty store; this directory makes it refuse to start. Keep it.\n\
-                    During a migration from etcd: kat-agent migrate back --data-dir DIR\n\
-                    To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
-                    then etcdutl snapshot restore FILE.\n";
+const MARKER_README: &str = "\
+    This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
+    serve an empty store; this directory makes it refuse to start. Keep it.\n\
+    During a migration from etcd: kat-agent migrate back --data-dir DIR\n\
+    To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
+    then etcdutl snapshot restore FILE.\n";
 
 /// Returns whether a path is kat's marker, in the form of any release, without an etcd database.
 pub(crate) fn is_marker(path: &Path) -> bool {

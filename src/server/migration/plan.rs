@@ -27,10 +27,11 @@ use kat_wire::net::version::Version;
 const OLDEST_ETCD_VERSION: &str = "3.4";
 
 /// The advice for a member whose files are damaged.
-const DAMAGE_ADVICE: &str = "nothing was changed. Start etcd on this directory. If it serves, keep the \
-                       member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
-                       etcd does not start and the other members have a quorum, remove this \
-                       member, and add it again with a new directory";
+const DAMAGE_ADVICE: &str = "\
+    nothing was changed. Start etcd on this directory. If it serves, keep the \
+    member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
+    etcd does not start and the other members have a quorum, remove this \
+    member, and add it again with a new directory";
 
 /// The locked and verified files of a stopped stock etcd member, ready for a takeover.
 pub(crate) struct TakeoverPlan {
