@@ -92,7 +92,7 @@
 //! | which requests are rejected | `wire/api/services/validate.rs` |
 //! | the code and text of an error | `core/refusals.rs`, `wire/api/status.rs` |
 //! | a field of Range † | `proto/etcd/rpc.proto`, `core/store/` (`read/`, `cost/estimate.rs`) |
-//! | a field of Put † | `proto/etcd/rpc.proto`, `core/store/` (`write.rs`, `txn.rs`, `schema.rs`) |
+//! | a field of Put † | `proto/etcd/rpc.proto`, `core/store/` (`write.rs`, `txn.rs`) |
 //! | a new RPC † | `proto/etcd/rpc.proto`, `wire/api/services/` |
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/formats.md` |
 //! | locks and elections | `wire/api/services/contender.rs` |
@@ -122,7 +122,7 @@
 //! | a command for all modes † | `cli/`, `server/member/` (`Queries::register`, as in `du.rs`) |
 //! | a command for nodes only † | `cli/`, `node/commands/`, `node/runtime/admin_routes.rs` |
 //! | the help of a command | `cli/` |
-//! | a metric † | `core/replica/counters.rs`, `wire/api/metrics/`, or a call of `Api::add_gauges` |
+//! | a metric † | `wire/api/metrics/`, a call of `Api::add_gauges`, or `core/replica/counters.rs` |
 //! | an alert † | `deploy/helm/kat/alerts.yml`, `tests/wire/agent/alerts.yml` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |
 //! | the steps of `init` | `node/commands/init.rs` |
