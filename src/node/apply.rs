@@ -45,8 +45,8 @@ struct Request {
 /// `file`, it uses the file that `kat-agent run` would find. A dry run changes nothing.
 ///
 /// # Errors
-/// The file is wrong or belongs to another cluster, the node does not run, or there is no
-/// quorum.
+/// Fails if the file is invalid or belongs to another cluster, the node is not running, or the
+/// cluster has no quorum.
 pub async fn apply_config(
     inputs: Inputs,
     file: Option<ConfigSource>,
@@ -65,7 +65,7 @@ pub async fn apply_config(
     place::local_node(Inputs { config, ..inputs })?.post(APPLY_CONFIG_ROUTE, &request).await
 }
 
-/// The route that applies a configuration.
+/// Returns the admin socket route of `kat-agent config apply`.
 pub(super) fn routes() -> Router<NodeContext> {
     Router::new().route(APPLY_CONFIG_ROUTE, post(apply))
 }

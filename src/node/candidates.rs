@@ -29,7 +29,8 @@ const DELETED_KEYS_MAX: usize = 100;
 /// How long the KAT Leader may take to resign before its node is removed.
 const RESIGN_WITHIN: Duration = Duration::from_secs(1);
 
-/// The 24-bit id of the agent that owns an election key.
+/// The 24-bit id of the agent (the kat process on a node) that owns a key of the KAT Leader
+/// election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AgentId(u64);
 
@@ -65,7 +66,8 @@ fn random() -> u64 {
     getrandom::u64().expect("the system has random numbers")
 }
 
-/// Lists the election keys. It reads a view, because a view skips keys that are not UTF-8.
+/// Lists the keys of the KAT Leader election. It reads through `EtcdStore::view`, which skips keys
+/// that are not UTF-8.
 async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
     Ok(store.view(&format!("{LEADER_ELECTION}/")).await?.list()?.items)
 }

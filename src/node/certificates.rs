@@ -60,7 +60,7 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &NodeRecord) -> Op
 
 /// Renews the certificates when they are due, checking periodically and on SIGHUP. Never returns.
 pub(super) async fn run_renewals(local: NodeContext) {
-    // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
+    // If this fails, the signal is ignored: `StopSignal::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -54,8 +54,9 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Starts to campaign and to observe, under the node's name. `member` is the node's replica;
-    /// `None` if the node uses an external store.
+    /// Enters the KAT Leader election under the name `node`, with a lease of `ttl_seconds`, and
+    /// starts to observe the leader. `member` is the node's replica; `None` if the node uses an
+    /// external store.
     pub(super) fn enter(
         store: Arc<EtcdStore>,
         member: Option<Replica>,

@@ -55,7 +55,8 @@ pub(super) async fn read(store: &dyn StateStore) -> Result<Option<ClusterKeys>, 
     Ok(uid.map(|uid| ClusterKeys { uid: text(&uid), stored }))
 }
 
-/// Adds the cluster UID to a JSON configuration, which gives the value to store.
+/// Returns a JSON configuration with the cluster UID added as a field, as it is written to the
+/// store.
 pub(super) fn with_uid(json: &str, uid: &str) -> String {
     let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(json) else {
         return json.to_owned();
@@ -109,9 +110,9 @@ pub(super) async fn replace_config(
     Ok(store.do_transaction(&checks, &puts, &[]).await?.committed)
 }
 
-/// Restores deleted cluster keys from the node's `copy`. The KAT Leader also restores a changed UID
-/// or name, and overwrites another cluster's configuration with `newest`. Returns the configuration
-/// to use, and the revision at which the keys were read.
+/// Rewrites deleted cluster keys from the node's `copy`. The KAT Leader also reverts a changed UID
+/// or name, and overwrites another cluster's configuration with `newest`, the last one known to
+/// this node. Returns the configuration to use, and the revision at which the keys were read.
 pub(super) async fn restore(
     store: &dyn StateStore,
     copy: &ClusterKeys,
@@ -157,7 +158,8 @@ pub(super) async fn restore(
     }
 }
 
-/// Waits until a key under `/kat/config/` may have changed after the revision `since`.
+/// Waits until a key under `/kat/config/` may have changed after the revision `since`. If `since`
+/// is `None` or the watch fails, returns after a delay.
 pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
     let Some(since) = since else { return sleep(RETRY_AFTER).await };
     let event = match store.watch_prefix(PREFIX, Revision(since.0 + 1)).await {

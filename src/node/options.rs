@@ -40,7 +40,7 @@ pub(super) fn quota(mib: u64, data_dir: &Path) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// How much history automatic compaction keeps.
+/// Returns how much key history automatic compaction keeps, from `storeCompactionHours`.
 pub(super) fn history(spec: &Spec) -> HistoryRetention {
     match u64::from(spec.store_compaction_hours) {
         0 => HistoryRetention::All,

@@ -38,10 +38,10 @@ use kat_wire::transport::OPEN_TO_REVOKED;
 /// id, then `?` and its member id.
 pub(super) const POSITION_ROUTE: &str = OPEN_TO_REVOKED;
 
-/// The join port route for the position request, for a caller whose CA was replaced.
+/// The join port route at which a node whose CA is outdated asks whether its cluster was replaced.
 pub(super) const JOIN_POSITION_ROUTE: &str = "/join/position/";
 
-/// The timeout for a member's response. All members are queried concurrently.
+/// The timeout for a member's log position response. All members are queried concurrently.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A member's response to the position request: its log position, and its relation to the caller's
@@ -64,7 +64,8 @@ pub(super) struct PositionResponse {
 }
 
 impl PositionResponse {
-    /// Parses the response from the peer URL of a member.
+    /// Parses the JSON response from `member`'s peer URL. A cluster that was restored from
+    /// `member`'s cluster counts as `Recovered`.
     pub(super) fn parse(body: &[u8], member: &Member) -> Result<PositionResponse, String> {
         let mut answer: PositionResponse =
             serde_json::from_slice(body).map_err(|why| why.to_string())?;
@@ -75,8 +76,9 @@ impl PositionResponse {
         Ok(answer)
     }
 
-    /// Returns the node on which the caller's cluster was replaced, if this response from `member`
-    /// proves a replacement. An unrelated cluster at the member's address proves nothing.
+    /// Returns the name of the node whose recovery or restore has replaced the caller's cluster, if
+    /// this response from `member` proves that. An unrelated cluster at the member's address proves
+    /// nothing.
     pub(super) fn replacement(self, member: &Member) -> Option<String> {
         match self.cluster {
             ClusterRelation::Recovered if member.name.is_empty() => {
@@ -102,7 +104,8 @@ enum ClusterRelation {
     Other,
 }
 
-/// Another member of the cluster, with its position response or the reason why there is none.
+/// Another member of the cluster, with the log position that it reported, or the reason why it
+/// reported none.
 pub(super) struct PeerPosition {
     pub(super) member: Member,
     answer: Result<PositionResponse, String>,

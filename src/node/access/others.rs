@@ -17,8 +17,9 @@ pub(super) const DIGEST_ROUTE: &str = "/kat/access";
 /// returns `false` while the member is stuck.
 pub(super) const REPLACES_KEY_ROUTE: &str = "/kat/access/replaces-key";
 
-/// The timeout for a member's response. `ENFORCE_WITHIN` is the time to enforce a new revocation.
+/// The timeout for a member's response to a revocation or CA rotation query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How long to wait for all members to enforce a new revocation.
 const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
@@ -33,7 +34,8 @@ pub(super) async fn revocation_digest(
     read(local, member, DIGEST_ROUTE).await
 }
 
-/// Checks that a member can take part in a CA rotation. Release 0.2.0 would keep its node key.
+/// Checks that a member can take part in a CA rotation. Fails if the member is silent or stuck, or
+/// runs release 0.2.0, which would keep its node key.
 pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), LagCause> {
     let answer = match member == local.replica.identity().member.0 {
         true => can_rotate(local),

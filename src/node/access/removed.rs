@@ -50,9 +50,9 @@ fn has_successor(local: &NodeContext, id: &str) -> bool {
     u64::from_str_radix(id, 16).is_ok_and(continues)
 }
 
-/// Revokes the certificates of removed members. `joined` has the nodes that tokens have admitted,
-/// by member id. It must be read after `now`, so that it includes every node that had a certificate
-/// by then.
+/// Revokes the certificates of removed members. `joined` has the nodes that join tokens have
+/// admitted, by member id. The caller must read `joined` after the time `now`, so that it includes
+/// every node that had a certificate by then.
 pub(super) fn revoke(
     local: &NodeContext,
     joined: BTreeMap<String, KnownNode>,

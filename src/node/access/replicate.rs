@@ -32,7 +32,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(3);
 /// The delay after each synchronization, so that a client which keeps deleting the ledger key
 /// causes little work.
 const SYNC_DELAY: Duration = Duration::from_millis(20);
-/// The delay before the ledger key is watched again. A watch needs a raft leader.
+/// The delay before a failed watch of the ledger key is reopened. A watch needs a raft leader.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 
@@ -103,7 +103,8 @@ async fn sync_loop(local: &NodeContext) {
     }
 }
 
-/// Catches up with the cluster by a linearizable read, and then calls `sync`.
+/// Catches up with the cluster by a linearizable read, and then synchronizes the certificate
+/// ledger.
 pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
     local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
     sync(local).await
@@ -141,7 +142,8 @@ async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
     step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
 }
 
-/// Updates the `pki/` files as the ledger's CA rotation requires. Returns the last completed step.
+/// Updates the `pki/` files as the ledger's CA rotation requires. `own` is this member's id in hex.
+/// Returns the last completed step; `None` if no rotation applies to this node.
 fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
     let config = local.location.config();
     let node = subject(&config);
@@ -163,8 +165,8 @@ async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
     removed::revoke(local, joined, now)
 }
 
-/// Writes this node's ledger to the store, unless the store has all of it. Two nodes may overwrite
-/// each other's value: each then merges the other's value, and writes again.
+/// Writes this node's certificate ledger to the store, unless the store has all its entries. Two
+/// nodes may overwrite each other's value: each then merges the other's value, and writes again.
 pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
     let mut wanted = local.access.ledger();
     wanted.advance(&member_ids(local));
@@ -193,8 +195,8 @@ fn member_ids(local: &NodeContext) -> Vec<String> {
     local.replica.reader().members().iter().map(id).collect()
 }
 
-/// Merges the ledger in the local store into this node's ledger, and returns the stored one. This
-/// needs no quorum.
+/// Merges the certificate ledger in the local store into this node's copy, and returns the store's
+/// ledger. The read needs no quorum.
 pub(super) fn merge_applied(local: &NodeContext) -> CertificateLedger {
     let request = RangeRequest { key: LEDGER_KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
@@ -217,7 +219,7 @@ fn merge(local: &NodeContext, value: &[u8]) -> CertificateLedger {
     stored.ledger
 }
 
-/// Sends the key of the new CA to the members that wait for it.
+/// Sends the new CA's private key to the members that are waiting for it in a CA rotation.
 async fn send_key(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), member_ids(local));
     let Some(rotation) = ledger.open_rotation() else { return Ok(()) };

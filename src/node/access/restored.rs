@@ -33,7 +33,8 @@ impl SnapshotAccess {
         }
     }
 
-    /// Adds a deletion of each join token to the changes with which the restored store begins.
+    /// Returns `changes`, the first writes to the restored store, with a deletion added for each
+    /// join token in the snapshot.
     pub(crate) fn delete_tokens(&self, mut changes: Vec<KeyValue>) -> Vec<KeyValue> {
         changes.retain(|change| !self.tokens.contains(&change.key[..]));
         let deletion = |key: &Vec<u8>| KeyValue { key: key.clone().into(), ..KeyValue::default() };

@@ -48,8 +48,8 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revocation
     })
 }
 
-/// Checks a name that has no recorded client certificate. Refuses a member's name and `ca`, which
-/// other commands revoke.
+/// Checks a name to revoke for which the ledger has no client certificate. Fails for a member's
+/// name and for `ca`, which other commands revoke.
 fn check_unrecorded(name: &str, is_member: bool) -> Result<(), Report> {
     let shown = name.escape_debug();
     if is_member {

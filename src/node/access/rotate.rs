@@ -15,7 +15,8 @@ use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
 use kat_upkeep::succession::is_continued;
 
-/// Sets the goal of the CA rotation, and returns its state without waiting for other nodes.
+/// Advances the CA rotation towards `goal`, and returns the rotation's state without waiting for
+/// other nodes.
 pub(super) async fn rotate(
     local: &NodeContext,
     goal: RotationGoal,
@@ -38,7 +39,7 @@ pub(super) async fn rotate(
     state(local).await
 }
 
-/// Begins a CA rotation, unless an open rotation can continue.
+/// Begins a CA rotation, unless an unfinished rotation can continue.
 async fn begin(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
     if let Some(open) = unfinished(&ledger, &members) {

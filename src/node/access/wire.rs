@@ -50,7 +50,7 @@ impl std::fmt::Display for LaggingMember {
 /// The result of `cert revoke`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RevocationResult {
-    /// The name in the certificates.
+    /// The common name of the revoked certificates.
     pub name: String,
     /// The number of client certificates with the revoked name that the ledger records.
     pub recorded: usize,
@@ -77,7 +77,7 @@ pub enum RotationGoal {
 pub struct RotationState {
     /// The cluster name, which the operator types to confirm the rotation.
     pub cluster: String,
-    /// Whether a rotation has begun, and some node still trusts the old CA.
+    /// Whether a CA rotation has begun, and some node still trusts the old CA.
     pub is_open: bool,
     /// Whether all nodes trust the new CA.
     pub is_trusted: bool,
@@ -87,9 +87,11 @@ pub struct RotationState {
     pub waiting: Vec<LaggingMember>,
     /// The clients whose only valid recorded certificates are from the old CA.
     pub clients: Vec<String>,
-    /// The nodes that were removed after the newest CA was made, and so have had its key.
+    /// The names of the nodes that were removed after the newest CA was created, and so have had
+    /// its private key.
     pub exposed_to: Vec<String>,
-    /// Whether the last rotation has ended after its command was interrupted.
+    /// Whether the last CA rotation completed after `cert rotate-ca` was interrupted, so that the
+    /// operator has not seen the result.
     #[serde(default)]
     pub is_unreported: bool,
     /// The members that still use a node key from before the last completed rotation.

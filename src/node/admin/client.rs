@@ -76,8 +76,9 @@ impl AdminClient {
         self.read(self.open(Method::POST, path, body, TIMEOUT).await?).await
     }
 
-    /// Sends a request, and returns the response before its body has arrived. An error is a
-    /// failure of the connection, or the reason why the node refuses.
+    /// Sends an HTTP request, and returns the response before its body has arrived. `limit` is the
+    /// timeout for the response headers. Fails if the connection fails, or the node returns an
+    /// error.
     pub(crate) async fn open(
         &self,
         method: Method,

@@ -47,7 +47,8 @@ impl Probe {
     }
 }
 
-/// Sends the named query on one connection, and returns the encoded response.
+/// Sends the named query over gRPC on one connection, and returns the JSON response. `limit` is the
+/// timeout.
 pub(crate) async fn query(
     connection: &Connection,
     name: &str,
@@ -59,7 +60,7 @@ pub(crate) async fn query(
     Ok(response.answer)
 }
 
-/// Calls etcd's `Status`.
+/// Calls etcd's `Maintenance/Status` RPC on one connection. `limit` is the timeout.
 pub(crate) async fn status(
     connection: &Connection,
     limit: Duration,

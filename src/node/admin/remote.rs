@@ -21,11 +21,12 @@ use kat_wire::net::connection::{
 /// How long to wait for the remaining endpoints after a usable member has responded. They may turn
 /// out to belong to another cluster.
 const SLOW_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long a login is retried, every `RETRY_AFTER`, while the cluster has no raft leader.
+/// How long a login is retried while the cluster has no raft leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// The endpoints of a command, with its credentials.
+/// A client of the cluster at a command's `--endpoints`: one gRPC connection for each endpoint,
+/// with the command's credentials.
 pub struct RemoteCluster {
     /// One connection for each endpoint, in the operator's order.
     pub connections: Vec<Arc<Connection>>,
@@ -43,7 +44,7 @@ pub struct RemoteCluster {
 pub(crate) type EndpointErrors = Vec<(String, Status)>;
 
 impl RemoteCluster {
-    /// Prepares the connections, and opens none yet.
+    /// Creates a client for the endpoints at `urls`. Each connection is opened at its first use.
     pub fn new(
         urls: Vec<String>,
         tls: Option<ClientTls>,
@@ -128,8 +129,9 @@ impl RemoteCluster {
         further.map(|url| self.connect(url)).collect()
     }
 
-    /// Probes endpoints concurrently. Once a member serves both queries and linearizable reads, the
-    /// wait for each further endpoint is `rest`. Members that serve linearizable reads come first.
+    /// Probes endpoints concurrently. Returns the members that responded, those that serve
+    /// linearizable reads first, and the errors of the other endpoints. Once a member serves both
+    /// queries and linearizable reads, `rest` is the timeout for each further endpoint.
     pub(crate) async fn probe(
         &self,
         all: &[Arc<Connection>],
@@ -184,7 +186,8 @@ fn is_transient(why: &Status) -> bool {
     )
 }
 
-/// Reports why no endpoint has answered a query, by the most specific of their errors.
+/// Returns the error for the query `name` after all endpoints have failed, based on the most
+/// specific of their errors.
 pub(crate) fn report(name: &str, refusals: &EndpointErrors) -> Report {
     let any = |is: fn(&Status) -> bool| refusals.iter().any(|(_, why)| is(why));
     let reasons = refusals.iter().map(|(url, why)| match why.code() {
@@ -233,7 +236,7 @@ fn is_not_grpc(why: &Status) -> bool {
             && why.message().contains("while receiving response with status")
 }
 
-/// Reports the error of a query's handler.
+/// Converts the gRPC error from the handler of the query `name` into an error for the operator.
 pub(crate) fn handler_error(name: &str, why: &Status) -> Report {
     let what = format!("the query {name} has failed");
     let report = match why.code() {

@@ -21,7 +21,8 @@ use kat_server::errors::{Failure, Report, disk};
 use kat_server::member::SOCKET;
 use kat_wire::api::Listener;
 
-/// The HTTP error response of a failed request. The client prints the error as its own.
+/// The HTTP error response of a failed request. It carries the error as JSON, which the calling
+/// command prints.
 pub(crate) struct ErrorResponse(Failure);
 
 impl<T: Into<Failure>> From<T> for ErrorResponse {
@@ -56,8 +57,8 @@ where
     })
 }
 
-/// Binds the socket of a data directory, whose lock this process holds. Only the user of this
-/// process can connect.
+/// Binds the admin socket of a data directory, whose lock this process must hold. Only the user of
+/// this process can connect.
 pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
     let path = data_dir.join(SOCKET);
     let bind = || {

@@ -37,8 +37,8 @@ impl Claim {
         write_json(&file_of(directory, owner), self)
     }
 
-    /// Returns whether the claim's data directory is known to hold no node of `owner`'s cluster any
-    /// more.
+    /// Returns whether the claim is obsolete: its data directory is known to no longer hold a node
+    /// of `owner`'s cluster.
     pub(super) fn has_lapsed(&self, owner: &BackupOwner) -> bool {
         self.host == host()
             && match inspect(&self.data_dir) {

@@ -57,14 +57,15 @@ impl Destination {
     }
 }
 
-/// Returns both directories that a restore may replace, with links resolved.
+/// Returns the two directories that a restore may replace, with symbolic links resolved: the data
+/// directory, and its `member` subdirectory.
 pub(crate) fn candidates(data_dir: &Path) -> [PathBuf; 2] {
     let whole = resolve(data_dir);
     let member = resolve(&whole.join(MEMBER));
     [whole, member]
 }
 
-/// Follows a path that is a link, also if its target does not exist.
+/// Follows a chain of symbolic links, even if the final target does not exist.
 fn resolve(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {

@@ -48,8 +48,8 @@ struct BackupRecord {
     is_copy: bool,
 }
 
-/// Returns the directories of the node, or else those in which `init` would make a node: an
-/// operator who has lost a machine begins on an empty one.
+/// Returns the directories of the existing node. Without a node, returns those that `init` would
+/// use, because an operator who has lost a machine restores on an empty one.
 pub(crate) fn find(inputs: &Inputs) -> Result<DataDirectory, Failure> {
     match of_node(inputs.clone()) {
         Err(Failure::Config(why)) if why.is_nothing() => {}
@@ -151,7 +151,8 @@ pub(crate) fn claim(paths: &Paths, owner: &BackupOwner) -> io::Result<()> {
     write_json(&paths.data_dir.join(MEMBER).join(BACKUP_RECORD_FILE), &now).and(claimed)
 }
 
-/// Writes `backups.json` into the directory `member`, unless the file is up to date.
+/// Writes `backups.json` into the member directory at the path `member`, unless the file is up to
+/// date.
 pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
     write_json(&member.join(BACKUP_RECORD_FILE), &current_record(paths)?)
 }
@@ -179,7 +180,8 @@ fn recorded_backup_dir(data_dir: &Path) -> Option<PathBuf> {
     (recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
 }
 
-/// Finds the backups of a node that has recorded nothing, or has lost its data directory.
+/// Derives the backup directory from the data directory's path by the default layouts, for a node
+/// that has no `backups.json`.
 fn by_layout(data_dir: &Path) -> Option<PathBuf> {
     let (_, backups) = LAYOUTS.iter().find(|(data, _)| data_dir.ends_with(data))?;
     Some(data_dir.ancestors().nth(2)?.join(backups)).filter(|backups| backups.is_dir())

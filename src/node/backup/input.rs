@@ -30,7 +30,8 @@ pub(crate) struct SnapshotInput {
 }
 
 impl SnapshotInput {
-    /// Opens a snapshot. A temporary copy goes near `data_dir` if there is no space elsewhere.
+    /// Opens the snapshot at `path`; `-` is standard input. A pipe or an archive is unpacked into a
+    /// temporary file, which goes near `data_dir` if there is no space elsewhere.
     pub(crate) fn open(
         path: &Path,
         data_dir: &Path,
@@ -80,8 +81,8 @@ impl SnapshotInput {
         SnapshotInput { file, modified: None, names: Vec::new() }
     }
 
-    /// Parses the node and the time from the snapshot's file name. Returns `None` unless one of its
-    /// names is that of a backup at `revision`.
+    /// Parses the backup's owner and time from the snapshot's file name. Returns `None` unless the
+    /// file, or its entry in an archive, is named like a backup at `revision`.
     pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {
         let mut named = self.names.iter().filter_map(|name| parse_copy(name));
         named.find(|backup| backup.revision == revision)
@@ -97,7 +98,7 @@ fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
     directories
 }
 
-/// The name of an input in messages.
+/// Returns the name of a snapshot input for error messages: its path, or "standard input" for `-`.
 pub(crate) fn display_name(path: &Path) -> String {
     match path == Path::new(STDIN) {
         true => "standard input".to_owned(),

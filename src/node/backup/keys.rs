@@ -14,7 +14,8 @@ use kat_proto::mvccpb::KeyValue;
 /// The prefix of all keys that kat itself uses.
 const PREFIX: &[u8] = b"/kat/";
 
-/// The keys that exist at the last revision of a snapshot.
+/// The keys at the last revision of a snapshot, as a restore needs them: a count of all keys, and
+/// the values of kat's own keys.
 #[derive(Default)]
 pub(crate) struct SnapshotKeys {
     /// A hash of each existing key, which takes less memory than the key.

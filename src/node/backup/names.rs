@@ -66,7 +66,7 @@ impl BackupOwner {
         format!("{}{}{PARTIAL_EXTENSION}", self.prefix(), time.strftime(TIME_FORMAT))
     }
 
-    /// The unfinished files of this node in a directory.
+    /// Lists this node's partial (unfinished) backup files in a directory.
     pub(crate) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let is_partial = |name: &str| {
             let time = name
@@ -109,7 +109,8 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Reads the name of a backup. Clusters and nodes have no underscore in their names.
+/// Parses the file name of a backup; `None` for any other name. Cluster and node names contain no
+/// underscore, which separates the parts.
 fn parse(directory: &Path, name: &str) -> Option<Backup> {
     let parts: Vec<&str> = name.strip_suffix(BACKUP_EXTENSION)?.split('_').collect();
     let [cluster, uid, node, time, revision] = parts[..] else { return None };
@@ -118,7 +119,8 @@ fn parse(directory: &Path, name: &str) -> Option<Backup> {
     Some(Backup { path: directory.join(name), owner, time: parse_time(time)?, revision })
 }
 
-/// Reads the name of a backup, or of a compressed copy of one, such as `NAME.db.gz`.
+/// Parses the file name of a backup, or of a compressed copy such as `NAME.db.gz`; `None` for any
+/// other name.
 pub(crate) fn parse_copy(path: &Path) -> Option<Backup> {
     let (stem, _) = path.file_name()?.to_str()?.rsplit_once(BACKUP_EXTENSION)?;
     let backup = parse(Path::new(""), &format!("{stem}{BACKUP_EXTENSION}"))?;

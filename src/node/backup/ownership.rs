@@ -28,7 +28,7 @@ impl User {
         Ok(User { uid: found.uid(), gid: found.gid() })
     }
 
-    /// Returns whether this process runs as root, and this user is not root.
+    /// Returns whether this process runs as root on behalf of this user, who is not root.
     pub(crate) fn is_served_by_root(self) -> bool {
         geteuid().is_root() && self.uid != 0
     }

@@ -45,8 +45,9 @@ impl PartialFile {
         }
     }
 
-    /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
-    /// so this blocks until the next second if the node or a command has used the current one.
+    /// Creates the partial file for a new backup, and returns it with the timestamp in its name.
+    /// Names have whole seconds, so this blocks until the next second if another backup has used
+    /// the current one.
     pub(crate) fn of_backup(
         directory: &Path,
         owner: &BackupOwner,
@@ -144,7 +145,8 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reports that a snapshot cannot be written.
+/// Returns the error for a snapshot file that cannot be written, with a fix that suits the I/O
+/// error.
 pub fn cannot_write(path: &Path, why: &io::Error) -> Report {
     let (kind, fix) = match why.kind() {
         io::ErrorKind::AlreadyExists => (Kind::FILE_EXISTS, "name another file, or remove it"),

@@ -19,9 +19,9 @@ use crate::space::are_on_one_disk;
 use kat_core::engine::pinned;
 use kat_server::config::Spec;
 
-/// Deletes backups on the store's disk if that frees the bytes that `missing` returns. Returns
-/// whether enough space is free afterwards. This blocks: it reads a backup, on a disk that may
-/// hang.
+/// Deletes old backups on the store's disk, if that frees the number of bytes that `missing`
+/// returns. Returns whether enough space is free afterwards. `is_space_held` remembers between
+/// calls that deleting freed too little. This blocks: it reads a backup, on a disk that may hang.
 pub(crate) fn reclaim(
     paths: &Paths,
     spec: &Spec,
@@ -38,7 +38,8 @@ pub(crate) fn reclaim(
     make_space(&backups, Retention::of(spec), missing, is_intact, is_space_held)
 }
 
-/// Returns the bytes that [`reclaim`] can free.
+/// Returns how many bytes [`reclaim`] can free: the size of all backups on the store's disk except
+/// the newest.
 pub(crate) fn reclaimable(paths: &Paths) -> u64 {
     let backups = backups_on_store_disk(paths).unwrap_or_default();
     backups.iter().skip(1).map(bytes).sum()

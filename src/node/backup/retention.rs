@@ -9,7 +9,7 @@ use kat_server::config::Spec;
 
 const SECONDS_A_DAY: i64 = 86_400;
 
-/// How many backups are kept.
+/// The backup retention policy: how many of the newest, daily and weekly backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Retention {
     /// The number of newest backups to keep. At least one is always kept.
@@ -21,7 +21,7 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Reads `backupRetention`.
+    /// Reads the retention policy from `backupRetention` in the configuration.
     pub(super) fn of(spec: &Spec) -> Retention {
         let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
         Retention {
@@ -53,8 +53,8 @@ impl Retention {
     }
 }
 
-/// Returns for each backup whether it is the last of its day or week, for the newest `count`
-/// periods.
+/// Returns for each backup whether it is the last one of its day or week, among the newest `count`
+/// days or weeks. `periods` has each backup's day or week number, the newest first.
 fn last_of(periods: &[i64], count: usize) -> Vec<bool> {
     let mut found = 0;
     let is_last = |at: usize| at == 0 || periods[at - 1] != periods[at];

@@ -25,8 +25,8 @@ pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 /// needs room for new revisions above their sum.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 8;
 
-/// Returns the revision of the store in a data directory, unless it cannot be read: a damaged
-/// store is a reason to restore, and must not prevent it.
+/// Returns the revision of the store in a data directory; `None` if the store cannot be read. A
+/// damaged store is a reason to restore, and must not prevent the restore.
 pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
     if Lock::check_free(data_dir).is_err() {
         return of_running_node(data_dir);

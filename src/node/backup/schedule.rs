@@ -181,7 +181,8 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
 }
 
 /// Checks that the backup directory is mounted, and is the directory that this node has used
-/// before. Returns its pin; `None` if the directory does not exist.
+/// before. Returns a `Pin`, which holds that directory open; `None` if the directory does not
+/// exist.
 fn pin_backup_dir(
     bookmark: &DirectoryBookmark,
     paths: &Paths,
@@ -196,7 +197,8 @@ fn pin_backup_dir(
     })
 }
 
-/// Claims the backup directory for this node, if it is the configured `backupPath`.
+/// Writes this node's ownership file into the backup directory, if that is the configured
+/// `backupPath`.
 fn claim(paths: &Paths, directory: &Path, owner: &BackupOwner) {
     if directory == paths.backup_path
         && let Err(why) = directory::claim(paths, owner)
@@ -272,7 +274,8 @@ enum Outcome {
     Postponed,
 }
 
-/// Everything that is needed to make a backup.
+/// One attempt at a scheduled backup: the store to save, the target directory and the retention
+/// policy.
 struct Attempt {
     replica: Replica,
     owner: BackupOwner,
@@ -347,7 +350,8 @@ impl Attempt {
         Ok(Outcome::Saved(saved))
     }
 
-    /// Returns the newest backup if the store has not changed since.
+    /// Returns the `newest` backup if it is intact, and the store has not changed since it was
+    /// made. `last` caches the backup that was verified last.
     fn find_unchanged(
         &self,
         newest: &Backup,
@@ -362,9 +366,9 @@ impl Attempt {
         })
     }
 
-    /// Verifies a backup, and returns its size and revisions; `None` if it is damaged. The backup
-    /// in `last` is not read again. Others may predate this process, and may have been damaged
-    /// since.
+    /// Verifies a backup file, and returns its size and revisions; `None` if it is damaged. `last`
+    /// caches the backup that was verified last, which is not read again. Any other backup may
+    /// predate this process, and may have been damaged since.
     fn read_back(
         &self,
         backup: &Backup,
@@ -383,7 +387,8 @@ impl Attempt {
         last.clone()
     }
 
-    /// How many bytes have to be freed for a backup that leaves the store enough space.
+    /// Returns how many more bytes must be free for a new backup, including the space reserved for
+    /// the store.
     fn missing_space(&self) -> u64 {
         // If the file system does not report its free space, try to write the file anyway.
         let Ok((size, free)) = total_and_free_bytes(&self.directory) else { return 0 };

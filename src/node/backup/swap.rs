@@ -43,7 +43,8 @@ impl Replacement {
         })
     }
 
-    /// Moves the new directory into place, and returns where the old one is, if there was one.
+    /// Moves the restored directory into place. Returns the new path of the old directory, which
+    /// has `time` in its name; `None` if there was no old directory.
     pub(crate) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
         let Replacement { data_dir, path: new } = &self;
         // A rename replaces an empty directory.

@@ -143,7 +143,8 @@ impl Extensions {
 }
 
 impl Entry {
-    /// Reads what lies between the last header of an entry and its data.
+    /// Builds a tar entry from its last header and its `extensions`, and reads its sparse map from
+    /// `input` if it has one.
     fn read(header: &Header, extensions: Extensions, input: &mut dyn Read) -> io::Result<Entry> {
         let Extensions { name, sparse_name, size, mut sparse_size, mut map, has_map_in_data } =
             extensions;
@@ -187,7 +188,8 @@ impl Entry {
         totals.is_some_and(|(end, sum)| end <= self.file_bytes && sum == bytes)
     }
 
-    /// Returns the content of the file, which is read from the stored bytes.
+    /// Returns a reader of the file's content, with zeros for sparse holes. `stored` reads the
+    /// entry's data in the archive.
     pub(super) fn content(self, stored: &mut dyn Read) -> impl Read {
         Content { entry: self, stored, at: 0 }
     }
@@ -200,8 +202,9 @@ fn add_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the map at the beginning of the data, and subtracts its blocks from `bytes`. It has one
-/// number in each line: the count of parts, then their offsets and lengths.
+/// Reads the sparse map at the beginning of an entry's data, and subtracts the map's blocks from
+/// the data size `bytes`. The map has one number in each line: the count of parts, then their
+/// offsets and lengths.
 fn read_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
     let (mut numbers, mut digits) = (Vec::new(), Vec::new());
     loop {
@@ -220,7 +223,7 @@ fn read_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
     }
 }
 
-/// The content of a file: its stored parts, and zeros for its holes.
+/// A reader of one file in a tar archive: it yields the stored parts, and zeros for sparse holes.
 struct Content<'a> {
     entry: Entry,
     stored: &'a mut dyn Read,

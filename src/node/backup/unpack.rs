@@ -34,7 +34,7 @@ const SLACK_BYTES: u64 = 128 << 20;
 const FREE_BYTES_MIN: u64 = 48 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// A snapshot that was unpacked.
+/// A snapshot that was unpacked from a stream or an archive into a temporary file.
 #[derive(Debug)]
 pub(super) struct UnpackedSnapshot {
     pub(super) file: File,
@@ -89,7 +89,8 @@ impl<'a> Unpacker<'a> {
         Unpacker { directories, progress, entries: 0, skipped_bytes: 0 }
     }
 
-    /// Unpacks a stream, which is inside `depth` layers.
+    /// Detects a stream's format, and unpacks the snapshot in it. `depth` is the number of archive
+    /// layers around the stream.
     pub(super) fn stream(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
         let mut head = Vec::new();
         input.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
@@ -137,7 +138,7 @@ impl<'a> Unpacker<'a> {
         choice.finish()
     }
 
-    /// Unpacks a zip archive, which is layer number `depth`.
+    /// Unpacks the snapshot in a zip archive. `depth` is the nesting depth, including this archive.
     pub(super) fn zip(&mut self, file: File, depth: usize) -> Outcome {
         let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
         let archive = ZipArchive::from_file(file, &mut buffer)?;
@@ -186,7 +187,8 @@ impl<'a> Unpacker<'a> {
         Err(too_many(&format!("{} of other data", units::size(SKIPPED_BYTES_MAX))))
     }
 
-    /// Copies about `expected` bytes, and at most `limit`, into a temporary file.
+    /// Copies the input into a temporary file. `expected` is a size hint in bytes, for choosing the
+    /// directory. Fails if the input exceeds `limit` bytes, or the disk is nearly full.
     fn copy(&self, input: &mut dyn Read, expected: u64, limit: u64) -> Result<File, UnpackError> {
         let has_space = |directory: &PathBuf, bytes: u64| {
             let needed = bytes.saturating_add(FREE_BYTES_MIN);

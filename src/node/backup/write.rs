@@ -63,8 +63,8 @@ pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress)
     written.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
 
-/// Writes a snapshot for a scheduled backup. With `may_postpone`, it fails with `Postponed` if the
-/// store's disk is nearly full.
+/// Writes a snapshot for a scheduled backup. With `may_postpone`, it fails with `SnapshotPostponed`
+/// if the store's disk is nearly full.
 pub(super) fn write_backup(
     reader: &Reader,
     file: &File,

@@ -35,10 +35,11 @@ pub struct ClientFiles {
     pub days: u32,
 }
 
-/// Writes a certificate for a client, whose name is its user in the store, and its key.
+/// Issues a client certificate for the store user `name`, and writes it to `directory` with its key
+/// and the CA certificate.
 ///
 /// # Errors
-/// There is no CA here, the name cannot be used, or a file exists.
+/// Fails if this machine has no CA, `name` is not allowed, or one of the files exists.
 pub fn write_certificate(
     inputs: Inputs,
     name: &str,

@@ -52,7 +52,7 @@ pub struct RemoteStore {
 /// Runs a node without a member, using the cluster in an external store, until it is asked to stop.
 ///
 /// # Errors
-/// The external store has no cluster, or refuses the user.
+/// Fails if the external store has no cluster, or refuses the user.
 pub async fn run_client_only(
     inputs: Inputs,
     remote: RemoteStore,
@@ -65,7 +65,7 @@ pub async fn run_client_only(
 /// runs a node without a member.
 ///
 /// # Errors
-/// The external store holds another cluster, or refuses the user.
+/// Fails if the external store holds another cluster, or refuses the user.
 pub async fn init_client_only(
     inputs: Inputs,
     remote: RemoteStore,
@@ -74,7 +74,8 @@ pub async fn init_client_only(
     with_external_store(Purpose::Init, inputs, remote, TlsFiles::default(), on_ready).await
 }
 
-/// Runs [`init_client_only`] or [`run_client_only`], with a CA or a client certificate.
+/// Runs [`init_client_only`] if `purpose` is `Init`, and otherwise [`run_client_only`]. `files` has
+/// the CA and the client certificate for TLS.
 pub async fn with_external_store(
     purpose: Purpose,
     inputs: Inputs,
@@ -181,7 +182,7 @@ fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
         .map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))
 }
 
-/// Checks the files for TLS, so that an error names the flag.
+/// Validates the `--cacert`, `--cert` and `--key` files, so that an error can name the flag.
 fn check_tls(files: &TlsFiles) -> Result<kat_state::TlsFiles, Report> {
     let options = files.options();
     options.check_client_files("").map_err(|bad| unusable(&bad.files).because(bad.why))?;
@@ -281,8 +282,8 @@ async fn take_part(
     Ok(())
 }
 
-/// Loads the configuration in the store. If it is invalid, the file, the environment and the
-/// defaults apply: an invalid value in the store keeps no node from starting.
+/// Loads the configuration with the `stored` cluster settings, and returns it with the inputs that
+/// were used. Invalid stored settings are ignored, so that they keep no node from starting.
 fn configure(inputs: &Inputs, stored: &StoredConfig) -> Result<(Inputs, Config), Failure> {
     let with = |stored: StoredConfig| Inputs { stored: Some(stored), ..inputs.clone() };
     let inputs = with(stored.clone());

@@ -49,7 +49,7 @@ enum InitAction {
 /// asked to stop.
 ///
 /// # Errors
-/// The directory belongs to something else, or the node cannot start.
+/// Fails if the data directory belongs to something else, or the node cannot start.
 pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
@@ -73,10 +73,10 @@ pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<
     create_and_run(inputs, config, paths, record, on_ready).await
 }
 
-/// Describes what `init` would do, and changes nothing.
+/// Returns a description of what `init` would do, for a dry run. It changes nothing.
 ///
 /// # Errors
-/// The checks of `init` fail.
+/// Fails if the configuration, the data directory or the ports would make `init` fail.
 pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
@@ -85,7 +85,8 @@ pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
     Ok(describe(&config, &paths, &task))
 }
 
-/// Decides what to do with a data directory.
+/// Decides from the data directory's contents whether `init` creates a cluster, resumes an
+/// interrupted `init`, or starts the existing node.
 fn task(config: &Config, data_dir: &Path) -> Result<InitAction, Report> {
     Lock::check_free(data_dir)?;
     let record = match inspect(data_dir)? {
@@ -135,7 +136,7 @@ pub(crate) fn new_record(config: &Config) -> NodeRecord {
     }
 }
 
-/// Carries out the steps after the recorded one, and runs the node.
+/// Performs the `init` steps that `record` does not list as completed, and then runs the node.
 async fn create_and_run(
     inputs: Inputs,
     config: Config,

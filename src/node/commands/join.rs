@@ -63,11 +63,12 @@ pub struct JoinRequest {
     pub token: String,
     /// Whether to join although a voter is down.
     pub allow_degraded: bool,
-    /// Whether to check everything, and to change nothing.
+    /// Whether to only run the join checks, and change nothing.
     pub is_dry_run: bool,
 }
 
-/// A join whose checks have passed.
+/// An attempt to join a cluster, whose local and remote checks have passed. It has changed nothing
+/// yet.
 pub(crate) struct JoinAttempt {
     inputs: Inputs,
     config: Config,
@@ -86,8 +87,8 @@ pub(crate) struct JoinAttempt {
 /// Joins a cluster, and runs the node until it is asked to stop.
 ///
 /// # Errors
-/// A check has failed, the cluster refuses the node, or the node cannot start. Then the cluster
-/// has the members that it had before, or the error says why not.
+/// Fails if a check fails, the cluster refuses the node, or the node cannot start. The membership
+/// change is then rolled back, or the error says why the rollback failed.
 pub async fn join(
     inputs: Inputs,
     request: JoinRequest,
@@ -108,7 +109,8 @@ pub async fn join(
 }
 
 impl JoinAttempt {
-    /// Makes all checks, and changes nothing.
+    /// Runs the join checks, on this machine and in the cluster, and binds the node's ports. It
+    /// changes no file and no membership.
     pub(crate) async fn prepare(
         inputs: Inputs,
         request: &JoinRequest,
@@ -373,8 +375,9 @@ fn previous(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
     }
 }
 
-/// Refuses a data directory whose node is in another cluster, or is a member under another name.
-/// Under its own name, a member that is down is replaced: its store may be damaged or old.
+/// Fails if the data directory's node is in another cluster, or is still a member under another
+/// name. A member that is down may rejoin under its own name, because its store may be damaged or
+/// outdated.
 fn check_previous(
     record: &NodeRecord,
     offer: &JoinCheckResponse,

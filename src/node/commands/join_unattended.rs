@@ -40,7 +40,7 @@ const RECEIPT: &str = "joined-with";
 /// Joins a cluster, and stops the node as soon as it is a full member.
 ///
 /// # Errors
-/// The join fails, for the same reasons as `join`.
+/// Fails for the same reasons as `join`.
 pub async fn join_and_exit(
     inputs: Inputs,
     request: JoinRequest,
@@ -74,7 +74,8 @@ pub async fn join_and_exit(
     Ok(())
 }
 
-/// Returns the path and the text of the receipt for a token, if this machine has a joined node.
+/// Returns the path and the text of the file that records that this node has joined with `token`;
+/// `None` if this machine has no joined node.
 fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
     let DataDirectory { paths, contents, .. } = place::of(inputs.clone()).ok()?;
     let DataDirContents::Node(record) = contents else { return None };
@@ -85,7 +86,8 @@ fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
     is_member.then(|| (paths.agent_dir.join(RECEIPT), text))
 }
 
-/// A join that `join.url` and `join.tokenFile` in the configuration request, after its checks.
+/// An automatic join, requested by `join.url` and `join.tokenFile` in the configuration, whose
+/// checks have passed.
 pub(crate) struct ConfiguredJoin {
     stop: StopSignal,
     attempt: JoinAttempt,
@@ -178,7 +180,7 @@ async fn wait(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> 
     }
 }
 
-/// Reads the token file, and makes all checks.
+/// Reads the configured token file, and runs the join checks.
 async fn prepare(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
     let (Some(url), Some(file)) = (&config.spec.join_url, &config.spec.join_token_file) else {
         let what = "join.url and join.tokenFile are needed together, and only one is set";

@@ -9,10 +9,11 @@ use crate::join::wire::{CreateTokenRequest, NewToken, TokenRow};
 use kat_server::config::Inputs;
 use kat_server::errors::Failure;
 
-/// Creates a join token for one node, valid for `ttl`.
+/// Creates a join token for one node, valid for `ttl`. With `is_learner`, that node stays a
+/// learner.
 ///
 /// # Errors
-/// No node runs here, or the cluster has no quorum.
+/// Fails if no node runs on this machine, or the cluster has no quorum.
 pub async fn create_token(
     inputs: Inputs,
     is_learner: bool,
@@ -22,10 +23,10 @@ pub async fn create_token(
     local_node(inputs)?.post("/tokens", &wish).await
 }
 
-/// Lists the tokens of the cluster.
+/// Lists the cluster's join tokens, without their secrets.
 ///
 /// # Errors
-/// No node runs here, or the cluster has no quorum.
+/// Fails if no node runs on this machine, or the cluster has no quorum.
 pub async fn list_tokens(inputs: Inputs) -> Result<Vec<TokenRow>, Failure> {
     local_node(inputs)?.get("/tokens").await
 }
@@ -33,7 +34,7 @@ pub async fn list_tokens(inputs: Inputs) -> Result<Vec<TokenRow>, Failure> {
 /// Deletes a join token. Returns whether the token existed.
 ///
 /// # Errors
-/// No node runs here, or the cluster has no quorum.
+/// Fails if no node runs on this machine, or the cluster has no quorum.
 pub async fn delete_token(inputs: Inputs, id: &str) -> Result<bool, Failure> {
     local_node(inputs)?.post("/tokens/delete", &id).await
 }
@@ -41,7 +42,8 @@ pub async fn delete_token(inputs: Inputs, id: &str) -> Result<bool, Failure> {
 /// Removes the member with this name or id. With `is_plan`, only returns what the result would be.
 ///
 /// # Errors
-/// No node runs here, there is no such member, or the cluster would lose its quorum.
+/// Fails if no node runs on this machine, there is no such member, or the cluster would lose its
+/// quorum.
 pub async fn remove_member(
     inputs: Inputs,
     member: &str,

@@ -54,7 +54,7 @@ pub struct StoppedNode {
 /// the other members that run.
 ///
 /// # Errors
-/// There is no node, it runs, or its store is damaged.
+/// Fails if the directory has no node, the node is running, or its store is damaged.
 pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let environment = inputs.environment.clone();
     let DataDirectory { config, paths, contents } = place::of(inputs)?;
@@ -104,7 +104,7 @@ impl StoppedNode {
     /// that responded has newer data.
     ///
     /// # Errors
-    /// A recovery from this node is not advisable. The error says what to do instead.
+    /// Fails if a recovery from this node is not advisable. The error says what to do instead.
     pub fn check(&self, allow_older: bool) -> Result<(), Failure> {
         match self.advice.refusal() {
             Some(_) if allow_older && matches!(self.advice, RecoveryAdvice::UseOther(_)) => Ok(()),
@@ -113,10 +113,11 @@ impl StoppedNode {
         }
     }
 
-    /// Removes all other members from the cluster.
+    /// Performs the recovery: removes all other members without a quorum, and gives the cluster a
+    /// new id.
     ///
     /// # Errors
-    /// The store cannot be written.
+    /// Fails if the store cannot be written.
     pub async fn remove_other_members(self) -> Result<(), Failure> {
         let data_dir = self.data_dir.clone();
         let _lock = Lock::take(&data_dir)?;
@@ -147,8 +148,8 @@ impl StoppedNode {
     }
 }
 
-/// Waits until the member is the only one. Then raises and compacts the revision, so that every
-/// resumed watch fails.
+/// Waits until this member is the cluster's only member. Then raises the revision and compacts up
+/// to it, so that every resumed watch fails.
 async fn raise_revision(replica: &Replica) -> Result<(), Report> {
     replica.ready().await.map_err(|why| {
         let fix = "run the same command again";

@@ -20,7 +20,7 @@ use kat_server::log;
 use kat_server::member::{Lock, make_private};
 use kat_server::process::{SecondSignal, StopSignal};
 
-/// A configuration with which the node can start.
+/// A configuration with which the node can start, and the ports that were bound for it.
 struct StartConfig {
     /// The inputs from which `config` was loaded.
     inputs: Inputs,
@@ -30,8 +30,8 @@ struct StartConfig {
     unusable: Option<String>,
 }
 
-/// Finds a configuration with which the node can start, binds its ports, and updates the
-/// record. It fails if the node cannot start with its previous configuration either.
+/// Tries the newest stored configuration, then the previous one. Binds the ports of the first that
+/// works, and notes it in `record`. Fails if neither works.
 async fn prepare(
     inputs: &Inputs,
     purpose: Purpose,

@@ -27,7 +27,7 @@ use kat_server::member::member_exists;
 /// until it is asked to stop.
 ///
 /// # Errors
-/// There is no node, the directory belongs to something else, or the node cannot start.
+/// Fails if the data directory has no node or belongs to something else, or the node cannot start.
 pub async fn run(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     restore_record(&inputs, &look)?;
@@ -55,7 +55,8 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
 /// and completes an `init` that was interrupted.
 ///
 /// # Errors
-/// `init` or `run` fails, or the data directory is empty and the machine has had a node.
+/// Fails if `init` or `run` fails, or if the data directory is empty although the machine has had a
+/// node.
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     restore_record(&inputs, &look)?;
@@ -75,7 +76,8 @@ pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failur
     }
 }
 
-/// Joins a cluster unless the data directory has a member of one.
+/// Joins the configured cluster and runs the node. If the data directory already has a member, only
+/// runs that node.
 async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
     let paths = paths_of(&inputs, look, Purpose::Join)?;
     let DataDirContents::Node(record) = inspect(&paths.data_dir)? else {

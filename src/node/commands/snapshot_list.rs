@@ -46,7 +46,7 @@ impl ListedSnapshot {
 /// time in their name last. Returns the backup directory.
 ///
 /// # Errors
-/// The configuration is wrong, or the directory cannot be read.
+/// Fails if the configuration is invalid, or the backup directory cannot be read.
 pub fn list(
     inputs: &Inputs,
     progress: &Progress,
@@ -84,7 +84,7 @@ pub fn list(
     Ok(directory)
 }
 
-/// A file that may hold a snapshot.
+/// A file in the backup directory that may hold a snapshot, and is not verified yet.
 struct Candidate {
     file: PathBuf,
     backup: Option<Backup>,

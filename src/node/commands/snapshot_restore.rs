@@ -60,7 +60,7 @@ pub struct RestoreOptions {
     pub dry_run: bool,
 }
 
-/// What a snapshot holds, and what a restore would do.
+/// The summary of a planned restore: what the snapshot holds, and what the restore would change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePlan {
     /// The path of the snapshot.
@@ -95,7 +95,7 @@ pub struct RestorePlan {
     pub has_old_store: bool,
 }
 
-/// A snapshot that was verified, and the node that it can be restored to.
+/// A restore that is ready to run: the verified snapshot, and the node that it will be restored to.
 pub struct PlannedRestore {
     /// The summary that the operator confirms.
     pub plan: RestorePlan,
@@ -117,7 +117,7 @@ pub struct ArchiveSnapshot {
     pub file: File,
     /// The point in time of the snapshot, in milliseconds since 1970, if it is known.
     pub millis: Option<i64>,
-    /// The CA files and the revocations from the snapshot's timeline in the archive.
+    /// The CA files and the certificate revocations from the snapshot's timeline in the archive.
     pub certificates: Vec<Row>,
 }
 
@@ -126,7 +126,7 @@ pub struct ArchiveSnapshot {
 pub struct RestoreResult {
     /// Where the old data directory is, if there was one.
     pub old: Option<PathBuf>,
-    /// The command that starts the node.
+    /// The shell command that starts the restored node.
     pub next: String,
 }
 
@@ -134,7 +134,8 @@ pub struct RestoreResult {
 /// an interrupted restore unless `dry_run` is set.
 ///
 /// # Errors
-/// The node runs, its directory belongs to something else, or the file is no intact snapshot.
+/// Fails if the node is running, its directory belongs to something else, or the file is not an
+/// intact snapshot.
 pub fn plan(
     inputs: &Inputs,
     options: &RestoreOptions,
@@ -233,7 +234,7 @@ fn old_record(contents: DataDirContents, data_dir: &Path) -> Result<Option<NodeR
     }
 }
 
-/// The record of an existing node after the restore.
+/// Returns the node record (`kat-state.json`) with the state that a node has after a restore.
 fn restored_record(record: NodeRecord) -> NodeRecord {
     NodeRecord { state: State::Initialised, step: Step::Keys, ..record }
 }
@@ -271,15 +272,16 @@ impl PlannedRestore {
         format!("Warning      {}", lines.join("\n             "))
     }
 
-    /// The archive to which the restored node will write.
+    /// Returns the location of the archive (the continuous backup) to which the restored node will
+    /// write, if one is configured.
     #[doc(hidden)]
     pub fn archive(&self) -> Option<String> {
         let settings = self.config.spec.member_settings().archive?;
         Some(settings.in_data_dir(&self.plan.data_dir).location.to_string())
     }
 
-    /// Adjusts the revision after the restore. `above` is a revision that clients have seen, and
-    /// `by` overrides the default increase.
+    /// Sets the revision at which the restored store begins. `above` is a revision that clients
+    /// have seen, and `by` overrides the default increase. Fails if either is out of range.
     #[doc(hidden)]
     pub fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
         if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
@@ -295,7 +297,8 @@ impl PlannedRestore {
     /// Restores the snapshot into a new member, which replaces the old member.
     ///
     /// # Errors
-    /// There is too little space, or the command was interrupted. The old store is unchanged.
+    /// Fails if there is too little disk space, or the command is interrupted. The old store is
+    /// then unchanged.
     pub fn carry_out(self, progress: &Progress) -> Result<RestoreResult, Failure> {
         let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
         let failed = |why: io::Error| disk("replace", path, &why);
@@ -371,7 +374,8 @@ impl PlannedRestore {
         write_record().map(|()| old)
     }
 
-    /// Writes the member into a new directory, and returns its record.
+    /// Imports the snapshot as a new member into `directory`, and returns the node record for that
+    /// member.
     fn write(&self, directory: &Path, progress: &Progress) -> Result<NodeRecord, Report> {
         let config = &self.config;
         let peer_urls = config.advertised_peer_urls();
@@ -433,7 +437,7 @@ fn install(new: Replacement, path: &Path) -> Result<Option<PathBuf>, Report> {
     new.install(&time).map_err(|why| disk("replace", path, &why))
 }
 
-/// Turns a directory that holds only `member` into the directory of that member.
+/// Moves the contents of `directory/member` up into `directory`, and removes the empty `member`.
 fn move_member_up(directory: &Path) -> io::Result<()> {
     let member = directory.join(MEMBER);
     for entry in fs::read_dir(&member)?.collect::<io::Result<Vec<_>>>()? {

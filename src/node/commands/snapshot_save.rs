@@ -58,8 +58,9 @@ pub struct SavedSnapshot {
 /// verified. Returns `None` if the target is a stream.
 ///
 /// # Errors
-/// There is no node, its store cannot be read, or the target cannot be written. If damage has cost
-/// keys, only a [`SnapshotTarget::File`] is written, and the error lists them.
+/// Fails if there is no node, its store cannot be read, or the target cannot be written. If damage
+/// has destroyed keys, the error lists them, and the intact keys are saved only to a
+/// [`SnapshotTarget::File`].
 pub async fn save(
     inputs: Inputs,
     target: SnapshotTarget,
@@ -92,7 +93,7 @@ pub async fn save_remote(
     save_from(&Origin::Endpoints(&remote), target, &progress).await
 }
 
-/// The member to save: a local data directory, or client endpoints.
+/// Where the store to save is read from: a local data directory, or a member's client endpoints.
 enum Origin<'a> {
     Directory(&'a DataDirectory),
     Endpoints(&'a RemoteCluster),
@@ -174,7 +175,7 @@ fn incomplete(damage: Report, file: &Path, why: Option<String>) -> Report {
     Report { what, why, fix, ..damage }
 }
 
-/// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
+/// Returns whether a path is a pipe or a device, such as `/dev/stdout` or a shell's `>(gzip)`.
 fn is_stream(path: &Path) -> bool {
     let kind = fs::metadata(path).map(|found| found.file_type());
     kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device())
@@ -227,7 +228,8 @@ async fn copy(
     copied.map(|()| (warning, loss))
 }
 
-/// Syncs and verifies a snapshot file, and renames it to the `name` for its revision.
+/// Syncs and verifies a snapshot file, and renames it to its final path, which `name` computes from
+/// the snapshot's revision.
 fn finish(
     partial: PartialFile,
     name: impl FnOnce(i64) -> PathBuf,
@@ -285,7 +287,8 @@ impl Source {
         }
     }
 
-    /// Copies the store, and adds its hash.
+    /// Writes the store to `out` as a snapshot, followed by its SHA-256. `path` names the output in
+    /// errors.
     async fn copy(
         &self,
         out: impl Write + Send,

@@ -16,11 +16,11 @@ use kat_proto::paths::with_suffix;
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
 
-/// Verifies a snapshot, and returns its revision. Unless this is a dry run, the file appears at
-/// `path` once it is complete.
+/// Verifies the snapshot in `options.file`, copies it to `path` on a pod's volume, and returns its
+/// revision. The file appears only once it is complete. A dry run only verifies.
 ///
 /// # Errors
-/// The input is not an intact snapshot, or it cannot be written to the volume.
+/// Fails if the input is not an intact snapshot, or cannot be written to the volume.
 #[doc(hidden)]
 pub fn upload_snapshot(
     options: &RestoreOptions,

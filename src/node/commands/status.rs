@@ -33,7 +33,8 @@ use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, damaged, disk};
 use kat_server::member::{Lock, MEMBER, StoppedMember};
 
-/// How long a running node has to answer. It waits up to 3.5 s for other members.
+/// The timeout for a running node's status response. The node itself waits up to 3.5 s for other
+/// members.
 const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
 
 /// The minimum free disk space, in bytes, with which the storage engine can start.
@@ -83,7 +84,8 @@ impl LogPosition {
         LogPosition { term: term.0, index: index.0, revision, last_write }
     }
 
-    /// Returns the position of a stopped member.
+    /// Returns the log position of a stopped member. `written` is the time of its last write to
+    /// disk.
     pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> LogPosition {
         LogPosition::new(member.last, member.reader.revision(), written)
     }
@@ -109,7 +111,7 @@ impl fmt::Display for LogPosition {
 /// Returns the status of the node whose data directory `inputs` select.
 ///
 /// # Errors
-/// There is no node in the directory, or it belongs to no cluster.
+/// Fails if the directory has no node, or the node belongs to no cluster.
 pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
     Ok(verdict(inputs).await?.map_or_else(Status::Stopped, Status::Running))
 }

@@ -22,7 +22,7 @@ pub(crate) struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// Creates the location from the node's configuration at startup.
+    /// Creates the address state from the node's configuration at startup.
     pub(crate) fn new(config: &Config) -> NodeAddress {
         NodeAddress {
             config: watch::Sender::new(Arc::new(config.clone())),

@@ -24,7 +24,8 @@ pub(crate) struct Findings {
     pub(crate) complaint: Option<String>,
     /// The Prometheus gauges from the last cluster status.
     pub(crate) cluster: Vec<Gauge>,
-    /// The node on which the cluster was replaced, once that is known.
+    /// The name of the node whose recovery or restore has replaced this cluster, once that is
+    /// known.
     pub(crate) replaced_by: Option<String>,
     /// The free space of the disk that holds the store.
     pub(crate) disk: Option<DiskSpace>,
@@ -34,7 +35,7 @@ pub(crate) struct Findings {
     pub(crate) backups_elsewhere: Option<PathBuf>,
     /// When the newest backup was last known to match the store.
     pub(crate) backed_up: Option<Timestamp>,
-    /// The size of the largest snapshot for which the disk has space.
+    /// The size, in bytes, of the largest incoming snapshot for which the disk has space.
     pub(crate) snapshot_room_bytes: Option<u64>,
     /// When the node's certificate expires.
     pub(crate) certificate_ends: Option<Timestamp>,

@@ -28,7 +28,7 @@ pub(crate) struct NodeContext {
     pub(crate) has_unfinished_join: bool,
     /// The connections to other members.
     pub(crate) peers: Transport,
-    /// The agent's client of its own store, to which users and roles do not apply.
+    /// A client of the local store that bypasses its users and roles.
     pub(crate) state: Arc<EtcdStore>,
     /// The issued and revoked certificates.
     pub(crate) access: Arc<CertificateState>,
@@ -39,7 +39,7 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    /// Reads `kat-state.json` as it is now.
+    /// Reads the node record, `kat-state.json`, from disk.
     pub(crate) fn record(&self) -> Result<NodeRecord, Report> {
         match inspect(&self.paths.data_dir)? {
             DataDirContents::Node(record) => Ok(*record),

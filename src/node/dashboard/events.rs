@@ -20,7 +20,8 @@ const EVENTS_MAX: usize = 200;
 /// The maximum number of characters in the preview of a value.
 const PREVIEW_CHARS_MAX: usize = 120;
 
-/// The events since the previous request, the oldest first.
+/// The response to the status page's poll for changes: the watch events since its previous request,
+/// the oldest first.
 #[derive(Debug, Serialize)]
 pub(super) struct Events {
     events: Vec<Event>,
@@ -75,7 +76,8 @@ pub(super) fn read(reader: &Reader, prefix: &Bytes, from: i64) -> Result<Events,
     })
 }
 
-/// The beginning of a value, in one line.
+/// Returns a one-line preview of a value: the summary of a Kubernetes object, or else the first
+/// characters.
 fn preview(value: &[u8]) -> String {
     if let Some(object) = Object::read(value) {
         return object.to_string();

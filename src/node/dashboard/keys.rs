@@ -17,9 +17,10 @@ use kat_server::log::printable;
 const ENTRIES_MAX: usize = 200;
 /// The maximum length of an entry's name, in bytes. A longer name is split into folders.
 const NAME_BYTES_MAX: usize = 256;
-/// How many slices of up to 1024 keys one request may scan. Most scanned keys that a response does
-/// not show are deleted but not compacted yet. If a client writes at that moment, the store also
-/// scans all keys of a range to count them, which may happen a few times with millions of keys.
+/// The maximum number of scan slices (of up to 1,024 keys each) for one listing request. Most
+/// scanned keys that the response omits are deleted but not compacted yet. A concurrent write also
+/// makes the store scan a whole range to count its keys, which may happen a few times with millions
+/// of keys.
 const SCAN_SLICES_MAX: usize = 8192;
 
 /// The key prefix of the join tokens, which the status page never shows.
@@ -37,7 +38,7 @@ pub(super) struct Listing {
     is_cut: bool,
 }
 
-/// A key or a folder.
+/// One row of a key listing: a key, or a folder (the keys with a common prefix).
 #[derive(Debug, Serialize)]
 pub(super) struct Entry {
     /// The key, or the prefix of the folder, in hexadecimal digits.

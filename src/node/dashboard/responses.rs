@@ -72,7 +72,7 @@ pub(super) async fn protect(request: Request, next: Next) -> Response {
     response
 }
 
-/// Responds with the reason why the cluster has not answered.
+/// Returns a 502 response with the reason why a query to the cluster has failed.
 pub(super) fn failed(failure: &Failure) -> Response {
     refuse(StatusCode::BAD_GATEWAY, failure.summary().trim_end_matches(": "))
 }

@@ -82,7 +82,8 @@ async fn read_events(State(local): State<NodeContext>, uri: Uri) -> Response {
     }
 }
 
-/// Reads the store on another thread, and responds with what was found.
+/// Runs `work` against the store on a blocking thread, and responds with its result as JSON.
+/// Responds with 403 if the page may not show keys.
 async fn read<T: Serialize + Send + 'static>(
     local: &NodeContext,
     work: impl FnOnce(&Reader) -> Result<T, Rejection> + Send + 'static,
@@ -120,7 +121,8 @@ fn refusal(local: &NodeContext) -> Option<&'static str> {
     })
 }
 
-/// Middleware that refuses the tables unless every user of this machine can read all keys.
+/// Middleware that refuses requests for the `du`, `top` and `history` tables unless every user of
+/// this machine can read all keys.
 async fn guard(State(local): State<NodeContext>, request: Request, next: Next) -> Response {
     if !status::is_private(&local) {
         let table = next.run(request).await;

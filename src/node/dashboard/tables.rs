@@ -15,8 +15,9 @@ use super::responses::{Query, failed, malformed, respond};
 use crate::admin::QueryTarget;
 use kat_server::member::status::PingResponse;
 
-/// The timeout for a member's chart samples. `TABLE_WITHIN` is the timeout for a table.
+/// The timeout for the query of one member's chart samples.
 const SAMPLES_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for the query behind the `du`, `top` or `history` table.
 const TABLE_WITHIN: Duration = Duration::from_secs(12);
 /// The maximum number of rows in the `du` and `top` tables; `history` has twice as many.
 const ROWS_MAX: usize = 15;

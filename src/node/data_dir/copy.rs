@@ -40,8 +40,9 @@ pub(crate) fn update(saved: &mut AccessFile, record: NodeRecord, replica: &Repli
     saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);
 }
 
-/// Restores the node record and the peer list into an empty data directory, if the node may replace
-/// its own member. If it may not, returns the error to report for a start without a token.
+/// Restores `kat-state.json` and the peer list from `pki/` into an empty data directory, if the
+/// node may replace its own member. If it may not, returns `Ok(Some(error))`, which the caller
+/// reports unless a join is configured.
 pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, Report> {
     let is_empty = || matches!(inspect(&paths.data_dir), Ok(DataDirContents::Empty));
     let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {

@@ -55,7 +55,8 @@ pub(crate) fn record_predecessors(
     write(new_dir, PREDECESSORS, &Vec::from_iter(ids).join("\n"))
 }
 
-/// The node on which the cluster of a data directory was replaced, if that is known.
+/// Returns the name of the node whose recovery or restore has replaced this data directory's
+/// cluster; `None` if no replacement is known.
 pub(crate) fn replaced_by(data_dir: &Path) -> Result<Option<String>, Report> {
     match read(data_dir, REPLACED) {
         // The file counts even if a full disk or a crash has left it empty.
@@ -66,17 +67,19 @@ pub(crate) fn replaced_by(data_dir: &Path) -> Result<Option<String>, Report> {
     }
 }
 
-/// Refuses a data directory whose cluster was replaced.
+/// Fails if the data directory's cluster was replaced by a recovery or a restore on another node.
 pub(crate) fn check_not_replaced(data_dir: &Path) -> Result<(), Report> {
     replaced_by(data_dir)?.map_or(Ok(()), |by| Err(replaced(&by, data_dir)))
 }
 
-/// Records that this data directory's cluster was replaced on the node named `by`.
+/// Records that a recovery or a restore on the node named `by` has replaced this data directory's
+/// cluster. The node then refuses to start.
 pub(crate) fn record_replacement(data_dir: &Path, by: &str) -> Result<(), Report> {
     write(data_dir, REPLACED, by)
 }
 
-/// Allows a member to start again, after it has become a cluster of its own.
+/// Deletes the `replaced` marker file, so that a member can start again after `recover` has made it
+/// a cluster of its own.
 pub(crate) fn forget_replacement(data_dir: &Path) -> Result<(), Report> {
     let directory = data_dir.join(MEMBER);
     let path = directory.join(REPLACED);

@@ -15,7 +15,7 @@ const UNITS: &str = "/etc/systemd/system";
 /// The directories whose subdirectories are mount points by convention.
 const MOUNT_PARENTS: [&str; 2] = ["/mnt", "/media"];
 
-/// A mount point without its disk.
+/// A mount point at which a disk is expected, but not mounted.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AbsentMount {
     pub(crate) path: PathBuf,
@@ -75,7 +75,8 @@ fn resolve(path: &Path) -> PathBuf {
     path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned()).components().collect()
 }
 
-/// Returns `/mnt/NAME` for a missing directory below it, unless a disk is mounted on the way.
+/// Returns the presumed mount point, such as `/mnt/NAME`, of a missing directory below `/mnt` or
+/// `/media`; `None` if a disk is mounted at one of its ancestors.
 fn by_convention(directory: &Path) -> Option<PathBuf> {
     let is_usual =
         |at: &Path| MOUNT_PARENTS.iter().any(|parent| at.parent() == Some(parent.as_ref()));

@@ -22,7 +22,7 @@ use kat_server::process::is_of_service;
 const RUN_AS_ROOT_HINT: &str =
     "run the same command as root, or give the --data-dir of a node of your own";
 
-/// The paths of a node.
+/// The directories and the admin socket path of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
     /// The data directory: the store and `kat-state.json`.
@@ -33,7 +33,8 @@ pub struct Paths {
     pub pki_dir: PathBuf,
     /// The base directory for volumes.
     pub volume_base_path: PathBuf,
-    /// The directory that marks a machine that has had a node. It holds the receipt of a join.
+    /// The directory whose existence shows that this machine has had a node. It also records the
+    /// token of the last `join --exit`.
     pub agent_dir: PathBuf,
     /// The admin socket in the data directory, or the link to it that `KAT_SOCKET` asks for.
     pub socket: PathBuf,
@@ -63,7 +64,8 @@ struct ConfiguredPaths<'a> {
     socket: Option<PathBuf>,
 }
 
-/// Chooses every path; creates nothing.
+/// Chooses a node's directories: the configured paths, or else the system's or the user's defaults.
+/// It creates nothing.
 ///
 /// - `run` uses the system's data directory if it can be read, else the user's if it holds
 ///   a node.
@@ -71,8 +73,8 @@ struct ConfiguredPaths<'a> {
 ///   fall back from a service's directory, which would create a second cluster on the machine.
 ///
 /// # Errors
-/// A configured path cannot be written, there is no directory to use, or it belongs to another
-/// user.
+/// Fails if a configured path cannot be written, there is no usable data directory, or it belongs
+/// to another user.
 pub fn choose(
     config: &Config,
     purpose: Purpose,
@@ -149,7 +151,7 @@ impl Paths {
     /// Creates all directories except `agent_dir` with mode 0700, and the socket's with mode 0755.
     ///
     /// # Errors
-    /// A directory cannot be created.
+    /// Fails if a directory cannot be created.
     pub fn create(&self) -> Result<(), Failure> {
         let private = [&self.data_dir, &self.backup_path, &self.pki_dir, &self.volume_base_path];
         // The node creates the directory of backups once its disk is mounted.
@@ -163,7 +165,7 @@ impl Paths {
     /// Creates `agent_dir`, whose existence later shows that this machine has had a node.
     ///
     /// # Errors
-    /// The directory cannot be created.
+    /// Fails if the directory cannot be created.
     pub fn create_agent_dir(&self) -> Result<(), Failure> {
         create(&self.agent_dir, 0o700)
     }
@@ -337,7 +339,8 @@ fn variable(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBu
     environment.get(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Splits a variable of systemd that holds one or more directories.
+/// Splits a systemd environment variable, such as `STATE_DIRECTORY`, into its colon-separated
+/// directories.
 fn directories(environment: &BTreeMap<String, String>, name: &str) -> Vec<PathBuf> {
     let value = environment.get(name).map_or("", String::as_str);
     value.split(':').filter(|path| path.starts_with('/')).map(PathBuf::from).collect()

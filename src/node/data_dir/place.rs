@@ -12,7 +12,7 @@ use crate::admin::AdminClient;
 use kat_server::config::{Config, Inputs, Purpose, Spec, load};
 use kat_server::errors::Failure;
 
-/// A data directory, found as `kat-agent run` finds it.
+/// The data directory that a command operates on, with its configuration, paths and contents.
 pub struct DataDirectory {
     /// The configuration, including the stored values of the directory's node if there is one.
     pub config: Config,
@@ -29,10 +29,11 @@ impl DataDirectory {
     }
 }
 
-/// Finds the data directory, and changes nothing.
+/// Finds the data directory as `kat-agent run` would, and reads its node's configuration. It
+/// changes nothing.
 ///
 /// # Errors
-/// The configuration is wrong, or the directory cannot be read.
+/// Fails if the configuration is invalid, or the directory cannot be read.
 pub fn of(inputs: Inputs) -> Result<DataDirectory, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let paths = choose(&look, Purpose::Run, &inputs.environment)?;

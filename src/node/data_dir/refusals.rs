@@ -9,7 +9,8 @@ use kat_server::errors::{Kind, Report, quoted};
 use kat_server::member::{NODE_RECORD, RECORD_COPY, is_mount_point, member_exists};
 use kat_wire::api::Exclusion;
 
-/// Refuses a node that has no store, or may not use it.
+/// Fails if the node's recorded state forbids a start: its `init` is incomplete, its `join` has
+/// created no member yet, or it was removed.
 pub(crate) fn check_state(record: &NodeRecord, data_dir: &Path) -> Result<(), Report> {
     match record.state {
         State::InitRequested | State::Initialised | State::Joined => Ok(()),

@@ -18,7 +18,7 @@ use kat_server::process::start_command as start;
 /// newest cluster configuration that the node knows.
 ///
 /// # Errors
-/// The configuration is wrong.
+/// Fails if the configuration is invalid.
 pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
     with_record(inputs, |record| NodeRecord {
         cluster_config: record.newest_config().into(),
@@ -52,11 +52,11 @@ pub(crate) fn with_node_record(inputs: Inputs, record: &NodeRecord) -> Inputs {
     }
 }
 
-/// Returns the URL of this node's store. It is one URL, because some commands of etcdctl
+/// Returns the first client URL of the local node. It is one URL, because some etcdctl commands
 /// refuse several.
 ///
 /// # Errors
-/// The configuration is wrong.
+/// Fails if the configuration is invalid.
 pub fn endpoint(inputs: Inputs) -> Result<String, Failure> {
     // A new port takes effect at the next start.
     let config = load(&Inputs { purpose: Purpose::Look, ..with_record(inputs, |record| record)? })?;
@@ -64,10 +64,10 @@ pub fn endpoint(inputs: Inputs) -> Result<String, Failure> {
     Ok(urls.first().map(ToString::to_string).expect("a node has a URL for its clients"))
 }
 
-/// Returns one URL of each member, as the running node of this machine lists them.
+/// Returns one client URL of each member, as the running node of this machine lists them.
 ///
 /// # Errors
-/// No node runs here.
+/// Fails if no node runs on this machine.
 pub async fn endpoints_of_members(inputs: Inputs) -> Result<Vec<String>, Failure> {
     let members: Vec<Vec<String>> = place::local_node(inputs)?.get("/members").await?;
     Ok(members.into_iter().filter_map(|urls| urls.into_iter().next()).collect())
@@ -77,7 +77,7 @@ pub async fn endpoints_of_members(inputs: Inputs) -> Result<Vec<String>, Failure
 /// and its key.
 ///
 /// # Errors
-/// The configuration is wrong.
+/// Fails if the configuration is invalid.
 pub fn client_certificate(inputs: Inputs) -> Result<[PathBuf; 3], Failure> {
     Ok(Pki::client_files(&place::of(inputs)?.paths.pki_dir))
 }

@@ -38,7 +38,8 @@ const CHECKSUM: &str = ",\n  \"checksum\": \"";
 /// The maximum number of unrelated files in a data directory that an error lists.
 const LISTED_FILES_MAX: usize = 5;
 
-/// The state of the node in a data directory.
+/// The lifecycle state in `kat-state.json`: how far the node's `init` or `join` has come, or that
+/// it was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum State {
     /// `init` was requested, and has not begun.
@@ -74,11 +75,11 @@ pub(crate) enum Step {
     Store,
     /// The cluster's UID, name and configuration are in the store.
     Keys,
-    /// The node takes part in the election.
+    /// The node takes part in the KAT Leader election.
     Ready,
 }
 
-/// An election key that this node holds, or held when it crashed.
+/// The key with which this node holds the KAT Leader role, or held it when it crashed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ElectionKey {
@@ -138,7 +139,7 @@ pub(crate) struct NodeRecord {
     /// This node's election key, if it is the KAT Leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) election_key: Option<ElectionKey>,
-    /// The node before the `join` that is in progress, if there was one.
+    /// The node that this data directory held before the `join` in progress, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier: Option<PreviousNode>,
     /// Why the other members refused this member when it last ran; `None` if they did not.
@@ -147,13 +148,14 @@ pub(crate) struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// The configuration in the store, as far as the node knows.
+    /// Returns the newest cluster configuration, as JSON, that the node has seen in the store.
     pub(crate) fn newest_config(&self) -> &str {
         self.newer_config.as_ref().unwrap_or(&self.cluster_config)
     }
 }
 
-/// What a data directory holds.
+/// The kind of contents found in a data directory: nothing, a node, an etcd store or unrelated
+/// files.
 #[derive(Debug)]
 pub(crate) enum DataDirContents {
     /// The directory is empty or does not exist.

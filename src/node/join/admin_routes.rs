@@ -51,7 +51,7 @@ async fn list(State(local): State<NodeContext>) -> JsonResult<Vec<TokenRow>> {
     Ok(Json(tokens::list(&*local.state).await?))
 }
 
-/// The client URLs of each member.
+/// Responds with the client URLs of each member.
 async fn members(State(local): State<NodeContext>) -> Json<Vec<Vec<String>>> {
     let members = local.replica.reader().members().into_iter();
     Json(members.map(|member| member.client_ur_ls).collect())

@@ -35,7 +35,8 @@ const LEARNERS_MAX: u32 = 8;
 const VOTER_CHECKS_MAX: u32 = 12;
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finds and verifies the token that a node presents. Returns its row and the row's revision.
+/// Verifies the join token that a node presents. Returns the stored token and the revision of its
+/// key.
 async fn find(local: &NodeContext, who: &Credentials) -> Result<(StoredToken, Revision), Report> {
     let secret = bind_secret_to_ca(local, &who.secret)?;
     tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
@@ -65,7 +66,8 @@ pub(super) async fn check(
     })
 }
 
-/// Adds a node as a learner.
+/// Adds a joining node as a learner, and signs its certificate. A repeated request reuses the
+/// member that was added.
 pub(super) async fn add(
     local: &NodeContext,
     application: &AddLearnerRequest,
@@ -166,7 +168,8 @@ pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<J
     join_status(local, who).await
 }
 
-/// Undoes a join that is not complete. The token can be used again.
+/// Rolls back a join that is not complete: removes the learner, and frees the token for another
+/// use.
 pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<JoinStatus, Report> {
     let (row, version) = find(local, who).await?;
     let now = join_status(local, who).await?;
@@ -217,8 +220,8 @@ pub(super) fn removed_meanwhile() -> Report {
     Kind::TOKEN.report(what, "run the same command again")
 }
 
-/// Refuses a node whose name is in use, or that joins while a voter is down. Returns the dead
-/// member that the node replaces, if any.
+/// Fails if the join token is used, the node's name is taken, or a voter is down or stuck. Returns
+/// the dead member that the new node replaces, if any.
 async fn may_join(
     local: &NodeContext,
     question: &JoinCheckRequest,
@@ -265,7 +268,8 @@ async fn may_join(
     }
 }
 
-/// Returns the member named `node`, other than `own`, if it is down. Fails if that member is up.
+/// Returns the member named `node` if it is down, ignoring the joining node's own member id `own`.
+/// Fails if that member is up.
 fn dead_member_named(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
     let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
     match found {

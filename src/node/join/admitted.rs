@@ -8,8 +8,8 @@ use crate::pki::KnownNode;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
-/// The nodes that are members or are joining, by member id, as far as their tokens still exist.
-/// The read is linearizable.
+/// Returns the members and joining nodes whose join tokens still exist, by member id in hex. The
+/// read is linearizable.
 pub(crate) async fn admitted(local: &NodeContext) -> Result<BTreeMap<String, KnownNode>, Report> {
     let (mut found, reader) = (BTreeMap::new(), local.replica.reader());
     for listed in tokens::list(&*local.state).await? {

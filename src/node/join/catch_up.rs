@@ -35,7 +35,7 @@ pub enum JoinProgress {
     Done(String, Duration),
     /// A step is in progress. The next message replaces this one.
     Progress(String),
-    /// Something that the operator should know.
+    /// A notice for the operator, such as where the old store was moved.
     Note(String),
 }
 
@@ -222,7 +222,8 @@ impl PendingJoin {
     }
 }
 
-/// Formats the progress of a snapshot transfer, in bytes. The rate is `recent` bytes per `time`.
+/// Formats the progress of a snapshot transfer: `arrived` of `size` bytes. The rate is computed
+/// from the `recent` bytes that arrived within `time`.
 fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
     let text = format!("Receiving a snapshot {}/{}", units::size(arrived), units::size(size));
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

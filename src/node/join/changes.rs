@@ -38,8 +38,8 @@ async fn await_change(change: impl Future<Output = Outcome>) -> Result<(), Repor
     }
 }
 
-/// Removes a member, unless the voters have changed since the caller checked the member list
-/// `seen`.
+/// Removes a member, unless the voters have changed from `seen`, the member list on which the
+/// caller checked the quorum.
 pub(super) async fn remove_member(
     replica: &Replica,
     member: u64,
@@ -84,8 +84,8 @@ pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
     members.filter(|member| !is_up(replica, peers, member.id)).collect()
 }
 
-/// Returns the voters that `status` does not count towards the quorum, except those `known` to be
-/// down. This includes a voter that disconnects during the checks.
+/// Returns the voters that are down, lagging or partitioned according to the cluster status, except
+/// those in `known`. This includes a voter that disconnects during the checks.
 pub(super) async fn voters_stuck(
     local: &NodeContext,
     known: &[Member],
@@ -99,7 +99,8 @@ pub(super) async fn voters_stuck(
     Ok(members)
 }
 
-/// Refuses a change that would rely on a stuck voter.
+/// Returns the error that refuses a membership change because the voter `stuck` is lagging or
+/// partitioned. `change` describes the risk, and `otherwise` is appended to the fix.
 pub(super) fn refuse_for_stuck(change: &str, stuck: &Member, otherwise: &str) -> Report {
     let what = format!("{change}: {} runs, but is behind or partitioned", name(stuck));
     let fix = format!("correct the cause first: kat-agent status   names it{otherwise}");

@@ -42,7 +42,8 @@ pub(crate) async fn fetch_ca(url: &Endpoint) -> Result<CaResponse, Report> {
 }
 
 impl JoinClient {
-    /// Trusts only nodes whose certificate is from this CA.
+    /// Creates a client for the join port at `url`. It trusts only nodes certified by the CA in the
+    /// PEM text `authority`.
     pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
         let tls = ClientTls::anonymous(Some(authority.as_bytes()));
         let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_DNS_NAME);

@@ -111,8 +111,8 @@ fn find<'a>(
     members.iter().find(|it| hex(it) == wanted).or_else(named)
 }
 
-/// Refuses a removal that would cost the cluster its quorum. Returns how many voter failures the
-/// cluster tolerates after the removal.
+/// Fails if removing `member` would cost the cluster its quorum. `now` and `then` count the voters
+/// before and after the removal. Returns how many voter failures the cluster tolerates afterwards.
 fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<usize, Report> {
     let leaving = name(member);
     let names = down.iter().map(name).collect::<Vec<_>>().join(", ");

@@ -12,7 +12,7 @@ use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
 use kat_state::{Compare, KV, Op, StateStore};
 
-/// The key prefix that clients of the store can read and delete, but only agents can write.
+/// The key prefix that clients of the store can read and delete, but only kat's nodes can write.
 pub(crate) const AGENT_ONLY_PREFIX: &str = "/kat/join/";
 pub(crate) const PREFIX: &str = "/kat/join/tokens/";
 
@@ -93,7 +93,7 @@ pub(super) async fn create(
     Ok(time(expires))
 }
 
-/// Reads the row of a token, and its revision.
+/// Reads a stored join token and the revision of its key; `None` if there is no token with this id.
 pub(super) async fn read(
     state: &dyn StateStore,
     id: &str,
@@ -102,7 +102,8 @@ pub(super) async fn read(
     Ok(found.and_then(|kv| Some((decode(&kv)?, kv.version))))
 }
 
-/// Finds and verifies the token that a node presents. Returns its row and the row's revision.
+/// Verifies the join token that a node presents. Returns the stored token and the revision of its
+/// key.
 pub(super) async fn find(
     state: &dyn StateStore,
     credentials: &Credentials,
@@ -115,7 +116,7 @@ pub(super) async fn find(
     Ok((row, version))
 }
 
-/// Replaces a row if it has not changed since it was read.
+/// Overwrites a stored join token. Fails if its key has changed since `expected_version`.
 pub(super) async fn replace(
     state: &dyn StateStore,
     id: &str,
@@ -134,7 +135,7 @@ pub(super) async fn replace(
     }
 }
 
-/// Lists the tokens.
+/// Lists the join tokens with their states, for `token list`.
 pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report> {
     let now = Timestamp::now().as_second();
     let listed = |(id, row): (String, StoredToken)| TokenRow {

@@ -37,7 +37,7 @@ pub(crate) struct JoinCheckRequest {
 pub(crate) struct JoinCheckResponse {
     pub(crate) cluster: String,
     pub(crate) uid: String,
-    /// The stored configuration.
+    /// The cluster configuration, as JSON.
     pub(crate) config: String,
     /// The ids of all members.
     pub(crate) members: Vec<u64>,

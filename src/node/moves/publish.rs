@@ -96,7 +96,8 @@ fn own_row(replica: &Replica) -> Option<Member> {
     replica.reader().members().into_iter().find(|member| member.id == me)
 }
 
-/// Puts zeros before the port of a URL until it differs from all that are taken.
+/// Returns `url` with zeros inserted before its port until it differs from every URL in `taken`.
+/// The result names the same address.
 fn unused_url_spelling(url: &str, taken: &[String]) -> String {
     let mut url = url.to_owned();
     while let Some(colon) = url.rfind(':').filter(|_| taken.contains(&url)) {

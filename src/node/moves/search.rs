@@ -85,7 +85,8 @@ fn is_settled(local: &NodeContext) -> bool {
     })
 }
 
-/// Announces this node at all known URLs and at `more`, and then at those that the replies name.
+/// Announces this node's address at all known peer URLs and at the URLs in `more`, and then at
+/// those that the replies name. Returns the result for each URL.
 pub(super) async fn announce_round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();

@@ -153,7 +153,8 @@ impl CertificateState {
         files.iter().try_for_each(|file| delete(file))
     }
 
-    /// Renews the CA and the certificate of the node if they are due.
+    /// Renews the CA certificate and the node certificate if they are due. Fails if a rotation has
+    /// retired this node's CA.
     pub(crate) fn renew(&self, node: &Subject) -> Result<(), Report> {
         let state = self.lock();
         let authority = signer::keep_valid(&self.dir, Timestamp::now());
@@ -182,7 +183,8 @@ impl CertificateState {
         signer::original(&self.dir, pki.ca()).is_some()
     }
 
-    /// Begins a rotation with a new CA.
+    /// Creates a new CA for the cluster named `cluster`, and records the start of its rotation in
+    /// the ledger.
     pub(crate) fn begin_rotation(&self, cluster: &str) -> Result<(), Report> {
         let mut state = self.lock();
         let rotation = rotation::begin(&self.dir, cluster, &state.saved.ledger)?;
@@ -260,7 +262,8 @@ impl CertificateState {
         Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
     }
 
-    /// The key of the new CA as PEM, if a rotation is open and this node has the key.
+    /// Returns the new CA's private key as PEM, if a CA rotation is in progress and this node has
+    /// that key.
     pub(crate) fn new_key(&self) -> Result<Option<String>, Report> {
         let state = self.lock();
         let new = state.saved.ledger.open_rotation().and_then(|it| Ca::parse(&it.new).ok());

@@ -47,7 +47,7 @@ impl CertificateTimes {
 pub(super) struct Authority(Issuer<'static, KeyPair>);
 
 impl Authority {
-    /// Makes the certificate of a new CA, as PEM.
+    /// Creates the self-signed certificate of a new CA, and returns it as PEM.
     pub(super) fn create(name: String, key: &KeyPair, now: Timestamp) -> Result<String, Error> {
         let subject = Subject { name, hosts: Vec::new(), days: AUTHORITY_DAYS };
         let mut params = params(&subject, CertificateTimes::of(&subject, now))?;
@@ -93,7 +93,7 @@ pub(super) fn requester(request: &str) -> Result<String, Error> {
     Ok(key_hash(&request.public_key))
 }
 
-/// The hash of a public key.
+/// Returns the SHA-256 of a public key, in hex.
 pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
     hex::encode(Sha256::digest(key.der_bytes()))
 }

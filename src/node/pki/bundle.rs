@@ -10,7 +10,7 @@ use kat_wire::api::{BadTls, CertificateFacts};
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// The certificate of one CA.
+/// One CA certificate: its PEM text, its parsed fields and the hash of its public key.
 #[derive(Clone, Debug)]
 pub(crate) struct Ca {
     pub(crate) pem: String,
@@ -20,7 +20,7 @@ pub(crate) struct Ca {
 }
 
 impl Ca {
-    /// Reads the first certificate of a text.
+    /// Parses the first certificate in a PEM text.
     pub(crate) fn parse(pem: &str) -> Result<Ca, BadTls> {
         let facts = CertificateFacts::of_pem(pem.as_bytes())?;
         Ok(Ca { pem: pem.to_owned(), key: key_of(&facts), facts })

@@ -43,9 +43,10 @@ pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error
     Ok(serial)
 }
 
-/// Returns a certificate's time of issue, in seconds since 1970. If the serial number lacks the
-/// time, a node certificate is from an older version, which backdated it. A client certificate may
-/// be from another tool, so the start of its validity is used.
+/// Returns a certificate's time of issue, in seconds since 1970, which kat encodes in the serial
+/// number. For another serial number it uses the start of validity. It adds the backdating only for
+/// a node certificate, which an older kat has issued; a client certificate may be from another
+/// tool.
 pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
     let serial = certificate.serial();
     if serial.len() == SERIAL_BYTES && serial.starts_with(SERIAL_PREFIX) {

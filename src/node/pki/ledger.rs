@@ -36,7 +36,7 @@ pub(crate) struct CertificateLedger {
     pub(crate) revoked: BTreeMap<String, Revocation>,
     /// The revocations of removed nodes, by member id.
     pub(crate) removed: BTreeMap<String, RemovedNode>,
-    /// The last rotation of the CA.
+    /// The cluster's most recent CA rotation, whether complete or not.
     pub(crate) rotation: Option<Rotation>,
     /// The CAs that are no longer trusted, as PEM.
     pub(crate) retired: BTreeSet<String>,
@@ -45,7 +45,8 @@ pub(crate) struct CertificateLedger {
     /// Maps each node key that was replaced in a rotation to the next key. A replaced key is
     /// refused whichever CA certified it, because nodes of 0.2.0 keep their keys until upgraded.
     pub(crate) replaced_keys: BTreeMap<String, String>,
-    /// The certificate of each new CA with its endorsement (`succession.rs`), as PEM.
+    /// Maps the certificate of each new CA to its endorsement, a certificate for the same key that
+    /// the previous CA has signed. Both are PEM.
     pub(crate) successors: BTreeMap<String, String>,
 }
 
@@ -83,7 +84,7 @@ pub(crate) struct RemovedNode {
     pub(crate) is_ambiguous: bool,
 }
 
-/// The replacement of one CA by the next.
+/// The state of one CA rotation, which replaces the cluster's CA with a new CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rotation {
     /// The number of this rotation in the cluster, starting at 1.
@@ -94,7 +95,8 @@ pub(crate) struct Rotation {
     pub(crate) old: String,
     pub(crate) new: String,
     pub(crate) phase: Phase,
-    /// Whether the operator has asked to go on beyond [`Phase::Trusted`].
+    /// Whether the operator has told the nodes to switch to the new CA, which continues the
+    /// rotation beyond [`Phase::Trusted`].
     pub(crate) finishes: bool,
     /// The progress of each member, by id.
     pub(crate) members: BTreeMap<String, Progress>,
@@ -120,7 +122,7 @@ pub(crate) enum Phase {
     Done,
 }
 
-/// The last step of a rotation that a node has on disk.
+/// The last step of a CA rotation that one node has completed in its `pki/` files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Step {
@@ -134,7 +136,8 @@ pub(crate) enum Step {
     Dropped,
 }
 
-/// One member's reported progress in a CA rotation. Of two reports, the greater is the newer.
+/// One member's reported progress in a CA rotation. Of two reports, the one that sorts higher is
+/// newer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) step: Step,
@@ -172,7 +175,8 @@ impl CertificateLedger {
         }
     }
 
-    /// Adds a client certificate.
+    /// Records an issued client certificate under its serial number. If the ledger is full, the
+    /// certificate that expires first is dropped.
     pub(crate) fn record(&mut self, serial: String, client: ClientRecord) {
         let known = self.clients.entry(serial).or_insert_with(|| client.clone());
         if client > *known {
@@ -185,8 +189,9 @@ impl CertificateLedger {
         }
     }
 
-    /// Merges a CA rotation. Of two different rotations, the later one continues. If they began
-    /// concurrently, the other one never left its first phase, because that needs every member.
+    /// Merges another ledger's CA rotation into this ledger. Of two different rotations, the later
+    /// one continues. If they began concurrently, the dropped rotation never left its first phase,
+    /// because that needs every member.
     pub(crate) fn merge_rotation(&mut self, theirs: Rotation) {
         let Some(ours) = &mut self.rotation else {
             self.rotation = Some(theirs);
@@ -207,7 +212,8 @@ impl CertificateLedger {
         }
     }
 
-    /// Whether a certificate is revoked.
+    /// Returns whether a certificate is revoked: by its name, by the removal of its node, or
+    /// because a CA rotation has replaced its key.
     pub(crate) fn revokes(&self, certificate: &CertificateFacts) -> bool {
         let (name, issued) = (&certificate.common_name, identity::issued(certificate));
         match CertificateKind::of(certificate) {
@@ -229,8 +235,8 @@ impl CertificateLedger {
         self.revoked.get(name).is_some_and(|it| issued <= it.clients)
     }
 
-    /// Revokes all certificates issued for `name` until `now`, including those that the ledger
-    /// lacks.
+    /// Revokes all client certificates issued for `name` until `now`, including those that the
+    /// ledger lacks. With `includes_nodes`, also revokes the node certificates with that name.
     pub(crate) fn revoke(&mut self, name: &str, includes_nodes: bool, now: i64) {
         // The node that issued a certificate may have a clock that is ahead.
         let recorded = self.clients.values().filter(|it| it.name == name).map(|it| it.issued);
@@ -272,7 +278,8 @@ impl CertificateLedger {
         self.node_keys.iter().any(|(known, _)| known == key)
     }
 
-    /// The keys that a member had before a rotation, and is not known to have replaced.
+    /// Returns the hashes of the node keys that a member had before a CA rotation, and is not known
+    /// to have replaced.
     pub(crate) fn kept_keys(&self, member: &str) -> Vec<String> {
         let keys = self.node_keys.iter().filter(|(_, id)| id == member).map(|(key, _)| key);
         keys.filter(|key| !self.replaced_keys.contains_key(*key)).cloned().collect()
@@ -284,7 +291,8 @@ impl CertificateLedger {
         keys.take(self.replaced_keys.len() + 1).collect()
     }
 
-    /// The nodes that were removed after the newest CA was made, and so have had its key.
+    /// Returns the names of the nodes that were removed after the newest CA was created, and so
+    /// have had its private key.
     pub(crate) fn removed_nodes_with_ca_key(&self) -> Vec<String> {
         let has_had_key = |id: &str, node: &RemovedNode| {
             let Some(rotation) = &self.rotation else { return true };
@@ -313,7 +321,7 @@ impl CertificateLedger {
 }
 
 impl Rotation {
-    /// A rotation in its first phase.
+    /// Creates a CA rotation in its first phase. `old` and `new` are the CA certificates as PEM.
     pub(super) fn new(number: u32, began: i64, old: String, new: String) -> Rotation {
         Rotation {
             number,
@@ -328,13 +336,13 @@ impl Rotation {
         }
     }
 
-    /// The last step that a member has reported.
+    /// Returns the last rotation step that the member with this hex id has reported, if any.
     pub(crate) fn step_of(&self, member: &str) -> Option<Step> {
         self.members.get(member).map(|progress| progress.step)
     }
 
-    /// Returns whether the rotation ended after its command was interrupted. The next command then
-    /// reports this rotation instead of beginning a new one.
+    /// Returns whether the rotation completed after `cert rotate-ca` was interrupted. The next
+    /// `cert rotate-ca` then reports this rotation instead of beginning a new one.
     pub(crate) fn is_unreported(&self, now: i64) -> bool {
         let is_recent = |at: i64| now.saturating_sub(at) < REPEATED_WITHIN_SECONDS;
         self.phase == Phase::Done && !self.is_reported && self.awaited.is_some_and(is_recent)

@@ -52,15 +52,15 @@ pub(crate) struct Pki {
     node: CertificateFacts,
 }
 
-/// TLS for all connections of a node.
+/// The TLS configurations for a node's listeners and its outgoing connections.
 pub(crate) struct NodeTls {
-    /// For clients of the store, whose certificates name their users.
+    /// The server TLS for the client ports. A client certificate's common name is its user name.
     pub(crate) clients: Tls,
-    /// For connections that other members open.
+    /// The server TLS for the peer port, which accepts only node certificates.
     pub(crate) members: Tls,
-    /// For the join port, whose callers have no certificate yet.
+    /// The server TLS for the join port, whose callers have no certificate yet.
     pub(crate) joining: Tls,
-    /// For connections that this node opens to other nodes.
+    /// The client TLS for connections that this node opens to other nodes.
     pub(crate) others: ClientTls,
 }
 
@@ -140,7 +140,7 @@ impl Pki {
             && hash_of_key(&self.dir.join(NODE_KEY_FILE)).is_none_or(|key| key == self.node_key())
     }
 
-    /// The CA that signs for this node.
+    /// Returns the CA that signs this node's certificates.
     pub(crate) fn ca(&self) -> &Ca {
         &self.authority
     }
@@ -155,7 +155,7 @@ impl Pki {
         &self.node
     }
 
-    /// The hash of the key of this node.
+    /// Returns the hash of this node's public key.
     pub(crate) fn node_key(&self) -> String {
         key_of(&self.node)
     }
@@ -175,7 +175,7 @@ impl Pki {
         Ok(signer::current(&self.dir)?.pem)
     }
 
-    /// The key of the CA as PEM, for a node that joins.
+    /// Reads the CA's private key as PEM, to send it to a joining node.
     pub(crate) fn authority_key(&self) -> Result<String, Report> {
         require(&self.dir.join(CA_KEY_FILE))
     }
@@ -222,7 +222,7 @@ impl Pki {
         [CA_CERT_FILE, NODE_CERT_FILE, NODE_KEY_FILE].map(|name| dir.join(name))
     }
 
-    /// TLS for the connections of the node.
+    /// Loads the TLS configurations for the node's listeners and outgoing connections.
     pub(crate) fn tls(&self) -> Result<NodeTls, Report> {
         let clients = TlsOptions {
             cert_file: self.dir.join(NODE_CERT_FILE),
@@ -285,7 +285,7 @@ impl JoiningNodeKey {
         key_hash(&self.key)
     }
 
-    /// A certificate request as PEM.
+    /// Returns a certificate signing request for the node's key, as PEM.
     pub(crate) fn request(&self) -> Result<String, Report> {
         let params = rcgen::CertificateParams::default();
         let request = params.serialize_request(&self.key).and_then(|request| request.pem());
@@ -321,7 +321,7 @@ impl JoiningNodeKey {
     }
 }
 
-/// The SHA-256 of a certificate, which is read as PEM.
+/// Returns the SHA-256, in hex, of the first certificate in a PEM text.
 pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
     let facts = CertificateFacts::of_pem(certificate.as_bytes());
     let facts = facts.map_err(|why| unusable(Path::new(CA_CERT_FILE), &why))?;
@@ -345,7 +345,7 @@ pub(crate) fn retire(dir: &Path) -> Result<Option<PathBuf>, Report> {
     has_files.then(|| set_aside(dir).map_err(|why| disk("move the keys in", dir, &why))).transpose()
 }
 
-/// Removes the files of a node that has not joined.
+/// Deletes the `pki/` files of a node whose join has failed.
 pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
     for (name, _) in FILES {
         delete(&dir.join(name))?;

@@ -21,7 +21,8 @@ use super::reports::{
 use super::signer::{current, hash_of_key};
 use kat_server::errors::{Kind, Report};
 
-/// Creates the next CA, and stores its key.
+/// Creates the next CA, and writes its key to `ca-next.key`. Returns the new rotation, for the
+/// ledger.
 pub(super) fn begin(
     dir: &Path,
     cluster: &str,
@@ -78,7 +79,7 @@ pub(super) fn receive(dir: &Path, ledger: &CertificateLedger, key: &str) -> Resu
     write(&dir.join(NEXT_CA_KEY_FILE), &sent.serialize_pem(), SECRET)
 }
 
-/// The key of the new CA as PEM, if this node has it.
+/// Reads the private key of the CA `new` as PEM; `None` if this node does not have it.
 pub(super) fn key_of_new(dir: &Path, new: &Ca) -> Result<Option<String>, Report> {
     let mut files = [NEXT_CA_KEY_FILE, CA_KEY_FILE].map(|name| dir.join(name)).into_iter();
     let found = files.find(|path| hash_of_key(path).as_ref() == Some(&new.key));

@@ -17,8 +17,8 @@ use super::reports::{
 };
 use kat_server::errors::{Kind, Report};
 
-/// A CA certificate with fewer seconds of validity left is renewed. The status recommends a
-/// rotation long before that.
+/// A CA certificate is renewed when fewer than this many seconds of its validity are left. The
+/// status recommends a CA rotation long before that.
 const LEFT_SECONDS_MIN: i64 = SECONDS_OF_DAY;
 
 /// Returns the CA whose key is `ca.key`, or the first CA in `ca.crt` if that key cannot be read.
@@ -33,7 +33,7 @@ pub(super) fn hash_of_key(path: &Path) -> Option<String> {
     Some(key_hash(&KeyPair::from_pem(&read_optional(path).ok()??).ok()?))
 }
 
-/// The CA that signs for nodes.
+/// Loads the CA that signs node certificates, with its private key `ca.key`.
 pub(super) fn signer(dir: &Path) -> Result<Authority, Report> {
     Ok(signer_with(dir, CA_KEY_FILE)?.0)
 }
@@ -69,7 +69,8 @@ pub(super) fn read_or_create_key(path: &Path) -> Result<KeyPair, Report> {
     Ok(key)
 }
 
-/// The original certificate of a CA that this node has renewed.
+/// Returns the certificate that `ca` had before this node renewed it, from `ca-expired.crt`; `None`
+/// if it was not renewed.
 pub(super) fn original(dir: &Path, ca: &Ca) -> Option<Ca> {
     let original = Ca::parse(&read_optional(&dir.join(EXPIRED_CA_FILE)).ok()??).ok()?;
     (original.key == ca.key).then_some(original)

@@ -45,7 +45,8 @@ pub(super) fn endorse(dir: &Path, ledger: &CertificateLedger) -> Option<(String,
     Some((rotation.new.clone(), signer(dir).ok()?.sign(&subject, &key, terms).ok()?))
 }
 
-/// Returns, as PEM, the CAs that a chain of endorsements links to one of the `trusted` CAs.
+/// Returns, as PEM, the newer CAs that descend from a `trusted` CA. `successors` maps each new CA's
+/// certificate to the endorsement that the previous CA has signed for it.
 pub(crate) fn descendants(trusted: Vec<Ca>, successors: &BTreeMap<String, String>) -> String {
     let parse = |(ca, endorsement): (&String, &String)| {
         let (ca, facts) =

@@ -52,7 +52,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// replacement. This is longer than one of their rounds.
 const LINGER_AFTER_REPLACEMENT: Duration = Duration::from_secs(4);
 
-/// Runs a node until it ends, or until it learns that its cluster was replaced.
+/// Runs the future `node` to its end, or fails as soon as the node learns that a recovery or a
+/// restore has replaced its cluster.
 pub(crate) async fn unless_replaced<T>(
     local: NodeContext,
     node: impl Future<Output = Result<T, Report>>,
@@ -109,8 +110,9 @@ pub(super) struct FenceClient<'a> {
 }
 
 impl FenceClient<'_> {
-    /// Queries `members`. Returns the name of the node on which the cluster was replaced, as soon
-    /// as a response proves that.
+    /// Asks `members` whether a recovery or a restore has replaced the cluster of `own`, this
+    /// member. Returns the name of the node that has replaced it, as soon as a response proves
+    /// that.
     pub(super) async fn replacement(self, own: Identity, members: &[Member]) -> Option<String> {
         let mut requests = FuturesUnordered::new();
         for member in members {
@@ -148,8 +150,9 @@ impl FenceClient<'_> {
         PositionResponse::parse(&body?, member).ok()?.replacement(member)
     }
 
-    /// Queries the join port on the host of `peer_url`, if its CA descends from a CA that this node
-    /// trusts.
+    /// Sends the log position request to the join port on the host of `peer_url`, after a CA
+    /// rotation has broken the peer port handshake. Returns the response only if that node's CA
+    /// descends from a CA that this node trusts.
     async fn ask_after_rotation(self, own: Identity, peer_url: &str) -> Option<Bytes> {
         let url = self.config.api_url_beside(peer_url)?.to_string();
         let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS_ROUTE).await?;

@@ -70,7 +70,8 @@ pub struct ReadyInfo {
     pub data_dir: Option<PathBuf>,
 }
 
-/// Called once, when the node is ready.
+/// A callback that is called once, when the node serves clients and takes part in the KAT Leader
+/// election.
 pub type OnReady = Box<dyn FnOnce(&ReadyInfo) + Send>;
 
 /// A node that is about to start: its listeners are bound and its lock is taken.
@@ -86,7 +87,8 @@ pub(crate) struct Node {
     pub(crate) joining: Option<Arc<PendingJoin>>,
 }
 
-/// Starts the log, with the notes on the configuration as its first lines.
+/// Initializes logging, and logs the configuration's source, notices and differences from the
+/// store.
 pub(crate) fn start_log(config: &Config, paths: &Paths) {
     log::start(config.spec.log_format, &config.spec.log_level);
     if let Some(source) = &config.source {
@@ -315,7 +317,8 @@ impl ServingNode<'_> {
         outcome
     }
 
-    /// Records why the member has ended, for the next start and for `kat-agent status`.
+    /// Records in `kat-state.json` why the member has stopped, for the next start and for
+    /// `kat-agent status`. Returns the error to exit with.
     fn on_end(&mut self, end: StopReason) -> Result<(), Report> {
         let (record, data_dir) = (&mut self.record, &self.paths.data_dir);
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();

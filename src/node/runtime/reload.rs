@@ -11,7 +11,7 @@ use kat_server::log;
 
 /// Reads the configuration again at each SIGHUP. It never returns.
 pub(crate) async fn reload_on_signal(inputs: Inputs) {
-    // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
+    // If this fails, the signal is ignored: `StopSignal::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     while hangups.recv().await.is_some() {
         let inputs = Inputs { purpose: Purpose::Look, ..inputs.clone() };

@@ -23,8 +23,8 @@ const START_SECONDS_MAX: u64 = 60;
 const CATCH_UP_SECONDS_MAX: u64 = 10;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Reports the node's status to systemd, and feeds the watchdog. `lifecycle.rs` reports readiness
-/// earlier if the node serves.
+/// Reports the node's readiness and status to systemd, and feeds the watchdog. `lifecycle.rs`
+/// reports readiness earlier if the node serves clients by then.
 pub(crate) async fn report(local: NodeContext) {
     tokio::join!(report_state(&local), feed_watchdog(&local.replica));
 }

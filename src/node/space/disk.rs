@@ -161,8 +161,8 @@ impl Disk {
     }
 }
 
-/// Writes a reserve where fallocate(2) is missing, as on ZFS and NFS 3. The bytes are random,
-/// because such a file system may compress zeros.
+/// Fills the reserve file with `bytes` random bytes, where fallocate(2) is missing, as on ZFS and
+/// NFS 3. Such a file system may compress zeros.
 fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
     let mut chunk = vec![0; 1 << 20];
     for _ in 0..bytes.div_ceil(chunk.len() as u64) {

@@ -144,7 +144,8 @@ async fn manage_alarm(local: &NodeContext) {
 }
 
 /// Returns whether the store's files may hold many purged rows, on a disk that needs their space
-/// for a snapshot. Without a defragmentation, the engine keeps them until it rewrites those files.
+/// for a snapshot. `peak` is the store's largest size in bytes since its last defragmentation.
+/// Without one, the engine keeps purged rows until it rewrites their files.
 fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
     let Sizes { in_use, quota, .. } = local.replica.reader().sizes();
     let room = local.memory.findings().snapshot_room_bytes;

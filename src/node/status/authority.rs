@@ -6,9 +6,10 @@ use crate::context::facts::{AuthorityFacts, Health, Problem};
 use kat_proto::units::duration;
 
 const DAY: i64 = 24 * 3600;
-/// The CA's expiry is a notice from a year before, and degrades the health for the last 90 days,
-/// because every client needs new files.
+/// The CA's expiry is shown as a notice when fewer than this many seconds are left. The warning is
+/// early because every client needs new files.
 const NOTICE_SECONDS: i64 = 365 * DAY;
+/// The cluster's health is degraded when the CA expires in fewer than this many seconds.
 const FAULT_SECONDS: i64 = 90 * DAY;
 
 /// Finds the problems of the CA. `nodes` has each node's name and its report about the CA.

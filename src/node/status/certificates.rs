@@ -10,11 +10,12 @@ use crate::context::facts::{Health, Problem};
 use kat_proto::units::duration;
 use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
 
-/// A certificate with fewer seconds of validity left has not been renewed in time.
+/// A certificate's renewal counts as overdue when fewer than this many seconds of its validity are
+/// left.
 const RENEWAL_OVERDUE_SECONDS: i64 = 14 * 24 * 3600;
-/// The maximum number of expiring certificates in a status. `ADDRESSES_MAX` limits the client
-/// addresses shown for each.
+/// The maximum number of expiring client certificates that a status lists.
 const LINES_MAX: usize = 10;
+/// The maximum number of client addresses that a status shows for one expiring certificate.
 const ADDRESSES_MAX: usize = 3;
 
 /// Returns the remaining validity, in seconds, below which a certificate's renewal is overdue.

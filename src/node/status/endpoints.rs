@@ -9,8 +9,8 @@ use crate::admin::{EndpointErrors, Probe, cause};
 use crate::context::facts::{Health, Problem, Role};
 use kat_server::member::status::{PingResponse, Row, reason};
 
-/// Records in `verdict` which endpoints serve its cluster, and adds problems for the other
-/// endpoints. `first` is the member through which the verdict was taken.
+/// Records in `verdict` which of the operator's endpoints serve its cluster, and adds problems for
+/// the other endpoints. `first` is the member through which the status was fetched.
 pub(super) fn check(
     verdict: &mut Verdict,
     first: &PingResponse,

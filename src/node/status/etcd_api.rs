@@ -54,7 +54,8 @@ struct EtcdCheck {
     migration: Result<FinishResponse, Status>,
 }
 
-/// Lists the members, which needs no quorum. A learner refuses that, so other endpoints are tried.
+/// Returns the cluster id and a status row for each member, from `MemberList`, which needs no
+/// quorum. It tries `first` and then the other endpoints, because a learner refuses that RPC.
 pub(super) async fn members(
     remote: &RemoteCluster,
     first: &Arc<Connection>,
@@ -141,8 +142,8 @@ impl EtcdChecks {
         (!is_stale).then(|| Arc::clone(&best.connection))
     }
 
-    /// Fills all status rows. Returns whether stock etcd can be a member, which holds until a
-    /// migration is finished.
+    /// Fills every member's status row from the checks. Returns whether the cluster is still
+    /// compatible with stock etcd, which holds until a migration is finished.
     pub(super) fn describe_all(
         &self,
         rows: &mut [Row],
@@ -177,8 +178,8 @@ impl EtcdChecks {
         Ok(!self.found.values().any(is_finished))
     }
 
-    /// Adds the facts from etcd's API to the row of a member that was surveyed, but reported no
-    /// facts.
+    /// Fills the status row of a member that is up, but sent no details to the surveying kat
+    /// member, with the results from etcd's API.
     pub(super) fn complete(&self, row: &mut Row) {
         match self.found.get(&row.member) {
             Some(look) => look.describe(row),
@@ -205,8 +206,9 @@ impl EtcdChecks {
     }
 }
 
-/// Marks a member that has not responded. A failed TLS handshake shows that it runs. Without a
-/// confirmed quorum it still counts as down, so that no quorum is inferred from it.
+/// Records in its status row that a member has not responded. A failed TLS handshake shows that the
+/// member runs, but without a confirmed quorum it still counts as down, so that no quorum is
+/// inferred from it.
 fn mark_unreached(
     row: &mut Row,
     PeerUnreachable { fault, reason }: PeerUnreachable,
@@ -299,7 +301,7 @@ impl EtcdCheck {
     }
 }
 
-/// Reads an alarm from the errors of a status, which have it in protobuf's text format.
+/// Parses an alarm from one entry of `StatusResponse.errors`, which is in protobuf's text format.
 fn alarm(text: &str) -> Option<Alarm> {
     let field = |name| text.split_once(name)?.1.split_whitespace().next();
     let member = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);

@@ -40,7 +40,8 @@ pub(super) fn problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
     })
 }
 
-/// The size in percent of the quota; `None` for etcd before 3.6, which reports no quota.
+/// Returns a store's size in percent of its quota; `None` for etcd before 3.6, which reports no
+/// quota.
 fn percent(facts: &NodeFacts) -> Option<i64> {
     facts.store_bytes.saturating_mul(100).checked_div(facts.quota_bytes)
 }

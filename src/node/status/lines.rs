@@ -17,7 +17,7 @@ pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
     lines
 }
 
-/// Merges the members' note lines into one line for each heading.
+/// Merges the status lines that the members report into one line for each heading.
 fn merged_lines(rows: &[Row]) -> Vec<Line> {
     let mut parts = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
@@ -46,7 +46,8 @@ fn no_backups(rows: &[Row]) -> Option<Line> {
     (!rows.is_empty() && rows.iter().all(has_none)).then_some(line)
 }
 
-/// Names the voters that cannot say which other voters they reach.
+/// Returns a text that names the voters whose connections to the other voters could not be checked;
+/// `None` if there are none.
 fn unchecked_links(rows: &[Row]) -> Option<String> {
     let is_silent =
         |row: &&Row| row.checks().is_none_or(|it| it.reached.is_empty() && it.unreached.is_empty());
@@ -56,7 +57,8 @@ fn unchecked_links(rows: &[Row]) -> Option<String> {
         .then(|| format!("the connections from {names} to the other voters"))
 }
 
-/// Names the members whose quota is unknown.
+/// Returns a text that names the stock etcd members whose quota is unknown; `None` if there are
+/// none.
 fn unchecked_quotas(rows: &[Row]) -> Option<String> {
     let stock = rows.iter().filter(|row| row.extra.program == Some(Program::Etcd));
     let unknown = stock.filter(|row| row.fresh().is_some_and(|facts| facts.quota_bytes == 0));

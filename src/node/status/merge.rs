@@ -8,7 +8,8 @@ use kat_server::member::status::Row;
 
 const PUNCTUATION: [char; 3] = [',', ':', ';'];
 
-/// Merges problems, as in "each of a, b uses 90MiB/95MiB of memory".
+/// Merges problems that differ only in a member's name and in figures, as in "each of a, b uses
+/// 90MiB/95MiB of memory".
 pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem> {
     let mut groups: Vec<(Problem, Vec<String>)> = Vec::new();
     'next: for problem in problems {

@@ -15,9 +15,9 @@ use crate::data_dir::refusals::replaced;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::errors::Report;
 
-/// The interval between status checks while the cluster is OK. `STATUS_AGAIN_AFTER` applies
-/// otherwise.
+/// The interval between status checks while the cluster's health is OK.
 const STATUS_EVERY: Duration = Duration::from_secs(15);
+/// The interval between status checks while the cluster's health is not OK.
 const STATUS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Checks the cluster's status periodically, for the metrics and systemd. Never returns.
@@ -75,7 +75,7 @@ fn mark_replaced(status: &mut Verdict, report: Report) {
     status.problems = vec![Problem::new(Health::Critical, report.what, fix)];
 }
 
-/// Passes the verdict on to Prometheus and to the service manager.
+/// Updates the Prometheus gauges of the cluster's health, and the summary that systemd shows.
 fn publish(local: &NodeContext, status: &Verdict) {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let gauges = vec![

@@ -21,8 +21,8 @@ use kat_wire::api::ClientCertificate;
 /// The timeout for reading the KAT Leader from the local store.
 const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Registers callbacks that add the node's facts to its member's status, until the member stops
-/// serving.
+/// Registers callbacks that add node-level data (disk, backups, certificates, KAT Leader) to the
+/// member's status, until the member stops serving.
 pub(crate) fn add_facts(local: &NodeContext) {
     let own = local.clone();
     local.observer.complete_with(move |facts| complete(own.clone(), facts).boxed());

@@ -26,7 +26,8 @@ const AFTER_CORRUPT: &str = "first resolve the alarm CORRUPT, and ask again: a d
 /// The lag, in log entries, above which a learner is reported as not caught up.
 const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 
-/// Computes a cluster's health and problems from a survey of its members.
+/// Computes a cluster's health and problems from a survey (the status reports of its members).
+/// `cluster` and `uid` are the cluster's name and UID.
 pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) -> Verdict {
     let mut verdict = Verdict::from_survey(survey, setup, cluster, uid);
     verdict.add(merge::merge_similar(find(&verdict), &verdict.nodes));

@@ -17,7 +17,7 @@ use kat_proto::ids::ClusterId;
 use kat_server::errors::Report;
 use kat_server::member::status::{Row, Survey};
 
-/// The answer to the query `status`.
+/// A member's response to the `status` query: the members' raw reports, or a finished status.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Answer {

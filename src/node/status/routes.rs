@@ -45,8 +45,8 @@ async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>
     Ok(Json(verdict))
 }
 
-/// Returns etcdctl's environment variables for this node. With `all`, they include the TLS files,
-/// which the other members require.
+/// Returns etcdctl's environment variables for this node. `all` says that the command contacts all
+/// members, so the TLS files are included even for a plaintext local URL.
 fn variables(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
     let url = local.config.client_urls().first()?.to_string();
     let needs_files = all || url.starts_with("https://");

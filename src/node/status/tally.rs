@@ -57,7 +57,7 @@ fn is_healthy_voter(node: &Row) -> bool {
     is_responding_voter(node) && node.fault.is_none()
 }
 
-/// Whether a member is a voter that a quorum can rely on.
+/// Returns whether a member is a healthy voter whose disk is not nearly full.
 fn is_reliable(node: &Row) -> bool {
     is_healthy_voter(node)
         && !node.fresh().and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
@@ -74,9 +74,9 @@ fn is_stalled(checks: &Checks) -> bool {
     checks.stalled_seconds.is_some_and(|seconds| seconds >= ELECTION_MAX)
 }
 
-/// Marks as behind the members whose linearizable read has failed through their own fault. Without
-/// a quorum all reads fail, so a member is then behind only if it has a leader and lacks its
-/// entries.
+/// Marks as `Behind` the members whose linearizable read has failed through their own fault.
+/// Without a quorum all reads fail, so a member then counts only if it knows a raft leader and has
+/// unapplied entries.
 fn mark_behind(nodes: &mut [Row]) {
     let is_confirmed = nodes.iter().any(Row::is_current);
     let commit =

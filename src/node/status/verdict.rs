@@ -49,8 +49,8 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Builds a verdict from a survey, and counts its voters. The problems and the summary stay
-    /// empty.
+    /// Builds the cluster status from a survey (the status reports of its members), and counts the
+    /// voters. The problems and the summary stay empty.
     pub(super) fn from_survey(
         survey: Survey,
         setup: ClusterSetup,
@@ -92,7 +92,7 @@ impl Verdict {
         }
     }
 
-    /// The facts of the members that have answered.
+    /// Returns the status reports of the members that have responded.
     pub(super) fn facts(&self) -> impl Iterator<Item = &NodeFacts> + Clone {
         self.nodes.iter().filter_map(Row::fresh)
     }

@@ -14,13 +14,15 @@ use kat_server::process::START;
 
 /// The key in a member's details with the reason why it was not checked.
 pub(super) const UNCHECKED: &str = "unchecked";
-/// The warning about starting a node of a cluster that has no quorum, and may have been replaced.
+/// The warning against starting a node of a cluster that has no quorum, because a recovery or a
+/// restore may have replaced that cluster.
 pub(crate) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
 /// The advice for a member whose client port the command cannot reach.
 const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
                                        --endpoints; for TLS, give --cacert, --cert and --key";
-/// The equivalent of `UNLESS_REPLACED` for members that another supervisor runs.
+/// The warning against starting a drop-in or embedded member of a cluster that has no quorum,
+/// because a restore may have replaced that cluster.
 const UNLESS_RESTORED: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
 const COMPARE_MEMBERS_HINT: &str = "wait for the election. If none succeeds, compare the members: \
