@@ -8,7 +8,7 @@
 
 use http::header::{HeaderMap, HeaderValue, ORIGIN};
 
-/// The wildcard that matches any name in the list of a flag.
+/// The wildcard that matches any host name or origin in `--host-whitelist` or `--cors`.
 const ANY: &str = "*";
 
 /// The local names of this machine; an IPv6 address keeps its brackets if it has no port.
@@ -41,7 +41,8 @@ pub enum AllowList {
 }
 
 impl AllowList {
-    /// Converts the list of an etcd flag, in which an empty list and `*` both mean any name.
+    /// Converts the values of `--host-whitelist` or `--cors`. As in etcd, an empty list and `*`
+    /// both allow any name.
     pub fn of_flag(list: Vec<String>) -> AllowList {
         let is_any = list.is_empty() || list.iter().any(|name| name == ANY);
         if is_any { AllowList::Any } else { AllowList::Only(list) }
@@ -105,7 +106,7 @@ fn is_local_origin(origin: &HeaderValue) -> bool {
     site.is_some_and(|site| is_local(without_port(site)))
 }
 
-/// The host of `host:port`. An IPv6 address loses its brackets if it has a port.
+/// Returns the host of `host:port`. An IPv6 address loses its brackets if it has a port.
 pub(crate) fn without_port(whole: &str) -> &str {
     match whole.rsplit_once(':') {
         Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of certificates in the table. Beyond it, the certificate that expires last is
 /// dropped, preferring those without a connection.
 const CERTIFICATES_MAX: usize = 1024;
-/// How long a certificate counts as in use after its last connection. The time is capped at a
-/// quarter of the certificate's lifetime, because a client may get a short-lived one for each run.
+/// How long a client certificate counts as in use after its last connection has closed. The time is
+/// capped at a quarter of the certificate's lifetime, because a client may get a short-lived
+/// certificate for each run.
 const UNUSED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate of a client. Times are seconds since 1970.
@@ -62,9 +63,9 @@ impl ClientCertificates {
         open
     }
 
-    /// Returns the certificates that are in use. A certificate without a connection counts as
-    /// renewed if one with the same name and a later expiry was seen after it: the client may have
-    /// a new address.
+    /// Returns the client certificates that are in use, and forgets the renewed and long unused
+    /// ones. A certificate without a connection counts as renewed if a certificate with the same
+    /// name and a later expiry was seen afterwards, even from another address.
     pub(crate) fn in_use(&self, now: Instant) -> Vec<ClientCertificate> {
         let mut table = self.0.lock();
         let mut latest = BTreeMap::new();

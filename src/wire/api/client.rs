@@ -37,7 +37,7 @@ pub(crate) struct ClientInfo {
     pub(crate) source: ClientKind,
 }
 
-/// Where the requests of a connection come from.
+/// The source of a connection's requests: an external client, the JSON gateway or the agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ClientKind {
     /// A client outside this process.
@@ -49,13 +49,13 @@ pub(crate) enum ClientKind {
     Agent,
 }
 
-/// The user of a call, not verified yet.
+/// The credentials that a gRPC call presents, before they are verified.
 ///
 /// A token is verified only where permissions matter: while authentication is off, any
 /// token is accepted, as by etcd.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Credentials {
-    /// The agent in this member's process, which bypasses users and roles.
+    /// kat's own agent in this member's process, which bypasses permission checks.
     Agent,
     /// An ordinary client, which is subject to authentication.
     Client {
@@ -63,7 +63,8 @@ pub(crate) enum Credentials {
         token: Option<String>,
         /// The user that the client's certificate names.
         common_name: Option<CommonName>,
-        /// The slot that receives the token's user once it is verified; `None` without a token.
+        /// The slot that receives the user's name once the token is verified; `None` without a
+        /// token.
         user: Option<VerifiedUser>,
     },
 }
@@ -88,8 +89,8 @@ impl VerifiedUser {
     }
 }
 
-/// Marks a call of this member's agent. The server adds it to calls of the agent's own
-/// connection; clients cannot send it.
+/// A request extension that marks a gRPC call of the in-process agent. The server adds it only on
+/// the agent's own connection; clients cannot send it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AgentCallMarker;
 
@@ -97,15 +98,15 @@ pub(crate) struct AgentCallMarker;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlaintextCallMarker;
 
-/// The user that a client certificate names.
+/// The common name (CN) of a client certificate, which is the name of an etcd user.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CommonName(pub(crate) Arc<str>);
 
 /// The headers that may hold a token: gRPC clients send the first, HTTP clients the second.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 
-/// The header that JSON gateways send. The certificate of such a call is the gateway's, not the
-/// client's.
+/// The header that marks a gRPC call as coming from a JSON gateway. The TLS certificate of such a
+/// call belongs to the gateway, so it does not identify the user.
 const GATEWAY_HEADER: &str = "grpcgateway-accept";
 
 impl From<ClientKind> for ClientInfo {
@@ -115,8 +116,9 @@ impl From<ClientKind> for ClientInfo {
 }
 
 impl ClientInfo {
-    /// Returns the identity with which the JSON gateway calls for this client. The name and address
-    /// only attribute the load: a certificate gives no permissions through the gateway.
+    /// Returns the identity under which the JSON gateway makes gRPC calls for this client. The
+    /// common name and address are kept only for the load statistics: a certificate gives no
+    /// permissions through the gateway.
     pub(crate) fn through_gateway(&self) -> ClientInfo {
         let (common_name, remote) = (self.common_name.clone(), self.remote);
         ClientInfo {
@@ -127,7 +129,7 @@ impl ClientInfo {
         }
     }
 
-    /// Adds the certificate's common name, or the `AgentCallMarker` marker, to a call's extensions.
+    /// Adds the certificate's `CommonName`, or the `AgentCallMarker`, to a request's extensions.
     pub(crate) fn add_to(&self, call: &mut Extensions) {
         if let Some(name) = self.common_name.as_ref().filter(|_| self.source == ClientKind::Client)
         {
@@ -146,7 +148,8 @@ impl Default for Credentials {
 }
 
 impl Credentials {
-    /// Reads the credentials of a call.
+    /// Reads the auth token and the certificate's common name from a request's headers and
+    /// extensions.
     pub(crate) fn read(headers: &HeaderMap, extensions: &Extensions) -> Credentials {
         if extensions.get::<AgentCallMarker>().is_some() {
             return Credentials::Agent;
@@ -190,7 +193,8 @@ impl Credentials {
         }
     }
 
-    /// The user that the client's certificate names; a token takes precedence.
+    /// Returns the common name of the client's certificate, which names the user if there is no
+    /// token.
     pub(crate) fn common_name(&self) -> Option<&str> {
         match self {
             Credentials::Client { common_name, .. } => common_name.as_ref().map(|name| &*name.0),

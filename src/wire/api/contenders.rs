@@ -17,17 +17,18 @@ use tokio::time::timeout;
 
 use crate::transport::Transport;
 
-/// The query that returns whether a member has an open call for a key.
+/// The name of the peer query that asks a member whether it has an open `Lock` or `Campaign` call
+/// for a key.
 const CONTENDS_QUERY: &str = "contends";
-/// The timeout of the `contends` query. A call on a slower member loses its place in the lock's
-/// queue, and queues again.
+/// How long a member may take to answer the `contends` query. If it is slower, its waiting `Lock`
+/// or `Campaign` call loses its place in the lock's queue, and queues again.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Limits the concurrent `contends` queries, each of which connects to every member. Further
 /// queries wait up to `QUERY_TIMEOUT`.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(16);
 
-/// The SHA-256 of a key, which may be too long for a query.
+/// The SHA-256 of a lock key. Peer queries carry the hash, because the key may be too long.
 type KeyHash = [u8; 32];
 
 /// Counts this member's open `Lock` and `Campaign` calls for each key.
@@ -37,7 +38,8 @@ pub(crate) struct Contenders(Mutex<BTreeMap<KeyHash, OpenCalls>>);
 #[derive(Default)]
 struct OpenCalls {
     count: usize,
-    /// The revision of the key's newest abandoned write; 0 if none is known.
+    /// The revision of the key's newest abandoned write (a write whose call has ended without
+    /// success); 0 if none is known.
     abandoned: i64,
 }
 
@@ -50,14 +52,14 @@ impl Contenders {
         });
     }
 
-    /// Records that a call for `key` has begun.
+    /// Records that a `Lock` or `Campaign` call for `key` has begun.
     pub(crate) fn add(&self, key: &[u8]) {
         let hash = Sha256::digest(key).into();
         self.0.lock().entry(hash).or_default().count += 1;
     }
 
-    /// Records that a call for `key` has ended. Returns the revision of the abandoned write that
-    /// the call inherited, or 0.
+    /// Records that a `Lock` or `Campaign` call for `key` has ended. Returns the revision of the
+    /// newest write to the key by another call that has failed, or 0 if none is known.
     pub(crate) fn remove(&self, key: &[u8]) -> i64 {
         let (hash, mut all): (KeyHash, _) = (Sha256::digest(key).into(), self.0.lock());
         let OpenCalls { count, abandoned } = all.remove(&hash).expect("the call was added");
@@ -67,8 +69,9 @@ impl Contenders {
         abandoned
     }
 
-    /// Passes the clean-up of a key to the open calls for it on any member. Returns false if no
-    /// member reports such a call.
+    /// Passes the duty to delete a lock key to the open `Lock` or `Campaign` calls for that key, on
+    /// any member. `abandoned` is the revision of a failed call's write. Returns false if no member
+    /// reports an open call.
     pub(crate) async fn hand_over(&self, key: &[u8], abandoned: i64, peers: &Transport) -> bool {
         let question = (Sha256::digest(key).into(), abandoned);
         if self.inherit(question) {
@@ -79,7 +82,8 @@ impl Contenders {
         answers.iter().any(|it| it.answer == Ok(true))
     }
 
-    /// Records an abandoned write. Returns whether this member has an open call for its key.
+    /// Stores the revision of a failed call's write with the open calls for the same key, which
+    /// need it for their clean-up. Returns whether this member has such a call.
     fn inherit(&self, (hash, abandoned): (KeyHash, i64)) -> bool {
         let mut all = self.0.lock();
         all.get_mut(&hash).map(|calls| calls.abandoned = calls.abandoned.max(abandoned)).is_some()

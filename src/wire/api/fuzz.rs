@@ -45,7 +45,7 @@ pub enum DecodedCall {
     User(String),
     /// A lookup of the role with this name.
     Role(String),
-    /// A valid call that needs nothing from the store.
+    /// A valid call for which the fuzzer runs no store operation.
     Nothing,
 }
 
@@ -132,7 +132,8 @@ pub fn take(call: u8, body: &[&[u8]]) -> Result<DecodedCall, Status> {
     take_message(call, reader.finish()?)
 }
 
-/// Decodes and checks the message of a call.
+/// Decodes and validates the request message of a gRPC call. `call` is an index into `METHODS`,
+/// which wraps around.
 pub fn take_message(call: u8, message: Bytes) -> Result<DecodedCall, Status> {
     let method = &METHODS[usize::from(call) % METHODS.len()];
     match CALLS.iter().find(|(path, _)| method.path.path() == *path) {

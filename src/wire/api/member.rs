@@ -43,9 +43,9 @@ pub(crate) struct Member {
     pub(crate) budget: ResponseBudget,
     /// Accounts for the memory that clients hold; `None` without a memory limit.
     pub(crate) pool: Option<Arc<MemoryPool>>,
-    /// The widest set of clients that any client listener admits.
+    /// The widest set of clients (certified, local or all) that any client listener accepts.
     pub(crate) audience: Mutex<Audience>,
-    /// This member's client URL in the member list that a node sends to clients without TLS.
+    /// The client URL that `MemberList` reports for this member to clients without TLS.
     pub(crate) plaintext_url: OnceLock<String>,
     /// The open calls of `Lock` and `Campaign`.
     pub(crate) contenders: Arc<Contenders>,
@@ -70,7 +70,7 @@ impl Member {
         self.reader().is_learner(self.replica.identity().member)
     }
 
-    /// A response header with this revision.
+    /// Builds a response header with `revision`, the cluster and member IDs, and the raft term.
     pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
         let identity = self.replica.identity();
         pb::ResponseHeader {
@@ -81,7 +81,7 @@ impl Member {
         }
     }
 
-    /// A response header with the current revision.
+    /// Builds a response header with the store's current revision. The result is always `Some`.
     pub(crate) fn header_now(&self) -> Option<pb::ResponseHeader> {
         Some(self.header(self.reader().revision()))
     }
@@ -93,9 +93,9 @@ impl Member {
         *header = Some(self.header(revision));
     }
 
-    /// Authenticates a call and returns its user. While authentication is off, clients have no
-    /// user. The agent is always identified, because authentication may be on when its command is
-    /// applied.
+    /// Verifies a call's credentials and returns its user. While authentication is off, clients get
+    /// an anonymous caller. The in-process agent is always identified, because authentication may
+    /// be on by the time its command is applied.
     pub(crate) async fn caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
         if *credentials == Credentials::Agent {
             return Ok(Caller::agent());
@@ -148,8 +148,9 @@ impl Member {
         Ok(caller)
     }
 
-    /// Whether the caller is an administrator whose password has changed since its signed token was
-    /// issued. Tokens of other users become invalid with any change of users or roles.
+    /// Whether the caller is an administrator whose password has changed since its JWT was issued.
+    /// `password` is the password fingerprint in that JWT. Tokens of other users become invalid
+    /// with any change of users or roles.
     fn is_password_replaced(&self, password: &str, caller: &Caller) -> bool {
         let reader = self.reader();
         reader.may_administer(caller).is_ok()
@@ -207,8 +208,9 @@ impl Member {
         Ok(self.reader().may_administer(&caller)?)
     }
 
-    /// Returns the caller, after a ReadIndex round has brought the users and roles up to date. etcd
-    /// sends such calls through its log, so without a raft leader the error is that of a proposal.
+    /// Identifies the caller after a ReadIndex round has brought this member's users and roles up
+    /// to date. Without a raft leader it fails with the error of a proposal, because etcd sends
+    /// such calls through its log.
     pub(crate) async fn current_caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let replica = &self.replica;
         boxed(replica.linearize()).await.map_err(|why| match why {
@@ -218,7 +220,8 @@ impl Member {
         self.caller(credentials).await
     }
 
-    /// Refuses callers that lack the role `root` in the cluster's newest state.
+    /// Refuses callers that lack the role `root`, after a ReadIndex round has brought this member's
+    /// users and roles up to date.
     pub(crate) async fn may_administer_now(&self, credentials: &Credentials) -> Result<(), Status> {
         let caller = self.current_caller(credentials).await?;
         Ok(self.reader().may_administer(&caller)?)
@@ -246,7 +249,8 @@ impl Member {
         Ok(caller)
     }
 
-    /// Refuses the response if permissions have changed since they were checked.
+    /// Fails if users or roles have changed, or authentication was enabled, since the caller's
+    /// permissions were checked for a read.
     pub(crate) fn check_admission_is_current(&self, caller: &Caller) -> Result<(), Status> {
         if caller.auth_revision == 0 && !caller.is_agent && self.reader().is_auth_on() {
             return Err(status::USER_EMPTY.into());
@@ -274,8 +278,9 @@ impl Member {
         outcome.map_err(|failure| self.failure_status(failure, &begin))
     }
 
-    /// Waits until the fair scheduler admits a request, and only then checks the prefix quotas:
-    /// otherwise all waiting writes would have passed the check.
+    /// Waits until the fair scheduler admits a write, and returns the scheduler's ticket, if any.
+    /// Checks the prefix quotas only after the wait: otherwise all waiting writes would pass the
+    /// check together.
     async fn await_turn(
         &self,
         caller: &Caller,
@@ -290,9 +295,9 @@ impl Member {
         Ok(turn)
     }
 
-    /// Like `propose_as`, for a call that has reserved memory for its response. The reservation,
-    /// `share`, is held until the request is applied, even if the client disconnects: the response
-    /// uses memory until then.
+    /// Proposes a client's request, and waits until it is applied. `share` is the memory reserved
+    /// for the response. It is held until the request is applied, even if the client disconnects,
+    /// because the response uses memory until then.
     pub(crate) async fn propose_with(
         &self,
         credentials: &Credentials,
@@ -341,9 +346,9 @@ impl Member {
         refusal.into()
     }
 
-    /// Returns the caller, unless its request is certain to be refused. All members check
-    /// the permissions again when they apply the request. Refusing it here saves a write to
-    /// the log, which clients without any permissions could otherwise keep busy.
+    /// Checks a write's permissions before it is proposed, and returns the caller. Fails only if
+    /// the write is certain to be refused: all members check again when they apply it. The early
+    /// check keeps clients without any permissions from filling the raft log.
     pub(crate) async fn authorize_proposal(
         &self,
         credentials: &Credentials,
@@ -369,7 +374,7 @@ impl Member {
         Ok(caller)
     }
 
-    /// Proposes a request of the server itself.
+    /// Proposes a request without a user, on behalf of the server, and waits until it is applied.
     pub(crate) async fn propose(&self, request: Request) -> Result<Reply, Status> {
         boxed(self.propose_for(&Caller::default(), request)).await
     }

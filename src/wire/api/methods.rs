@@ -11,7 +11,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
 use kat_proto::DESCRIPTORS;
 
-/// All methods, in the order of `proto/`.
+/// All gRPC methods, in the order of their definitions in `proto/`.
 pub(crate) static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build wrote the descriptors");
     let methods = |service: prost_reflect::ServiceDescriptor| service.methods().collect::<Vec<_>>();
@@ -44,7 +44,8 @@ pub(crate) enum Kind {
     BidiStream,
 }
 
-/// The calls that are served without tonic, because they are by far the most frequent.
+/// The gRPC methods that are served on a fast path without tonic, because they are by far the most
+/// frequent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectMethod {
     /// The method `KV.Put`.
@@ -74,7 +75,7 @@ impl Method {
         }
     }
 
-    /// The full name of the service, and the name of the method.
+    /// Returns the service's full name and the method's name, such as `etcdserverpb.KV` and `Put`.
     pub(crate) fn names(&self) -> (&str, &str) {
         split(self.path.path()).expect("the path has both names")
     }

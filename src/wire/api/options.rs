@@ -7,10 +7,11 @@ use std::time::Duration;
 use crate::api::access::BrowserAccess;
 use crate::api::tokens::jwt::Jwt;
 
-/// How long a request may take beyond two election timeouts, as in etcd.
+/// The part of the request timeout that is added to two election timeouts, as in etcd.
 const REQUEST_MARGIN: Duration = Duration::from_secs(5);
 
-/// How long a request may wait for the raft log, or for the raft leader.
+/// Returns how long a request may wait for its proposal to be applied, or for the raft leader: two
+/// election timeouts plus five seconds.
 pub fn request_timeout(election: Duration) -> Duration {
     REQUEST_MARGIN + 2 * election
 }
@@ -38,12 +39,13 @@ pub struct Options {
     pub learners_max: u32,
     /// Whether clients may add members with `MemberAdd`.
     pub adds_members: bool,
-    /// The key prefix to which only the agent may write. Clients may read and delete its keys.
+    /// The key prefix to which only kat's in-process agent may write. Clients may read and delete
+    /// its keys.
     pub agent_keys: Option<&'static str>,
     /// Whether membership changes that could lose the quorum are refused.
     pub strict_reconfig: bool,
-    /// The raft election timeout. Streams with `hasleader` end after three of them without a
-    /// leader.
+    /// The raft election timeout. A stream whose client has set the `hasleader` header ends after
+    /// three election timeouts without a leader.
     pub election_timeout: Duration,
     /// The idle time after which a client gets an HTTP/2 keep-alive ping; zero disables pings.
     pub ping_every: Duration,
@@ -90,7 +92,7 @@ impl Default for HttpOptions {
 /// The kind of auth token that a successful login returns.
 #[derive(Clone, Debug)]
 pub enum TokenKind {
-    /// A random token that members remember. It expires this long after its last use.
+    /// A random token that the members store. The field is the token's TTL since its last use.
     Simple(Duration),
     /// A signed JWT, which every member verifies by itself.
     Signed(Arc<Jwt>),

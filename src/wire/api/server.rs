@@ -41,8 +41,8 @@ pub struct Api {
 }
 
 impl Api {
-    /// The API of a replica that is connected to other members through `peers`. Client URLs
-    /// and name are read from the store.
+    /// Creates the API of a replica that is connected to other members through `peers`. The
+    /// member's name and client URLs are read from the store.
     pub fn new(replica: Replica, peers: Transport, options: Options) -> Api {
         let services = Arc::new(Services::new(replica, peers, options));
         let connections = ClientLimit::new();
@@ -52,7 +52,8 @@ impl Api {
         api
     }
 
-    /// Registers the queries that the services of other members send to this one.
+    /// Registers the handler of the peer query with which other members ask for open `Lock` and
+    /// `Campaign` calls.
     #[doc(hidden)]
     pub fn register_queries(&self) {
         let member = &self.shared.services.member;
@@ -122,7 +123,7 @@ impl Api {
     /// Sets the root password and enables authentication, unless both are already in effect.
     ///
     /// # Errors
-    /// The code is `Unavailable` if another attempt may succeed.
+    /// Fails with `Unavailable` if another attempt may succeed, and with another code otherwise.
     #[doc(hidden)]
     pub fn require_root_password(&self, password: String) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(root::require_password(&self.shared.services.member, password))
@@ -134,10 +135,11 @@ impl Api {
         Arc::clone(&self.shared.services.load)
     }
 
-    /// Adds gauges, which each scrape reads. No name may be added twice.
+    /// Registers a function that returns further gauges at each scrape of `/metrics`. No gauge name
+    /// may be added twice.
     ///
-    /// `read` must not wait for a disk. It is dropped with the API, so it may hold the replica and
-    /// the transport, as the API does; holding the API would keep the store open for ever.
+    /// `read` must not wait for a disk. It is dropped with the API, so it may own the replica and
+    /// the transport. It must not own the `Api`, which would keep the store open for ever.
     #[doc(hidden)]
     pub fn add_gauges(&self, read: impl Fn() -> Vec<Gauge> + Send + Sync + 'static) {
         self.shared.services.member.metrics.sources.write().push(Box::new(read));
@@ -170,8 +172,8 @@ impl Api {
         ]
     }
 
-    /// An in-memory channel to the gRPC services, for the agent itself: users and roles do
-    /// not apply to its calls. It must be created and used inside a tokio runtime.
+    /// Returns an in-memory gRPC channel for kat's in-process agent, whose calls bypass permission
+    /// checks. The channel must be created and used inside a tokio runtime.
     pub fn agent_channel(&self) -> Channel {
         // The token is never cancelled: the connection ends when the agent drops the
         // channel.
@@ -183,13 +185,14 @@ impl Api {
     }
 }
 
-/// Connects the in-memory channel of an embedding program to its member. The channel outlives the
-/// member: it does not keep the store open, and reaches the member that is opened after a repair.
+/// Connects the in-memory gRPC channel of an embedding program to the embedded member. The channel
+/// does not keep the store open, and keeps working when the member is reopened after a repair.
 #[derive(Clone, Default)]
 pub struct HostLink(Arc<Mutex<(Weak<ServerState>, CancellationToken)>>);
 
 impl HostLink {
-    /// Returns a channel like [`Api::agent_channel`].
+    /// Returns an in-memory gRPC channel to the connected member. As with [`Api::agent_channel`],
+    /// its calls bypass permission checks.
     pub fn channel(&self) -> Channel {
         self.channel_with(Arc::new(()))
     }

@@ -21,7 +21,7 @@ impl From<SignError> for Refusal {
     }
 }
 
-/// The error of grpc-go for an unknown method.
+/// Returns the `Unimplemented` status that grpc-go sends for an unknown method or service.
 pub(crate) fn unknown_method(path: &str, is_service_known: bool) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/'))
     else {
@@ -74,7 +74,7 @@ pub(crate) const MISSING_ENCODING_ERROR: &str =
 /// The prefix of prost's error text for malformed messages.
 const DECODE_ERROR_PREFIX: &str = "failed to decode Protobuf message";
 
-/// The error for a malformed message; `why` is prost's error.
+/// Returns etcd's status for a malformed protobuf message; `why` is the text of prost's error.
 pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
     let why = if why.ends_with("recursion limit reached") {
         "proto: exceeded maximum recursion depth"
@@ -90,7 +90,7 @@ pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
     Status::internal(format!("grpc: {what}: {why}"))
 }
 
-/// Refuses a message whose flag is neither 0 (plain) nor 1 (compressed).
+/// Refuses a gRPC message whose compression flag is neither 0 (plain) nor 1 (compressed).
 pub(crate) fn check_payload_format(flag: u8) -> Result<(), Status> {
     if flag <= 1 {
         return Ok(());

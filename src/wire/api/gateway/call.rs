@@ -36,7 +36,7 @@ const JSON_BYTES_PER_BYTE: usize = 4;
 /// JSON longer than this, in bytes, is decoded on a blocking thread.
 const INLINE_DECODE_BYTES_MAX: usize = 64 << 10;
 
-/// The prefix of HTTP headers that become metadata of the call, without the prefix.
+/// The prefix of HTTP headers that the gateway passes on as gRPC metadata, with the prefix removed.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// The JSON gateway of one client connection, which translates JSON requests to gRPC calls.
@@ -54,7 +54,7 @@ struct GatewayState {
 }
 
 impl Gateway {
-    /// A gateway whose calls end with `stop`.
+    /// Creates the gateway of one client connection. Its streams end when `stop` is cancelled.
     pub(crate) fn new(
         services: Arc<Services>,
         client: &ClientInfo,
@@ -124,8 +124,8 @@ impl Gateway {
         JsonResponses::open((&services.member, dispatcher), method, metadata, messages).await
     }
 
-    /// Makes a call whose response is a stream. It waits for the first message, because an
-    /// error before it sets the HTTP status.
+    /// Makes a streaming gRPC call, and returns its messages as lines of JSON. Waits for the first
+    /// message, because an earlier error decides the HTTP status.
     async fn stream(
         &self,
         method: &'static Method,
@@ -243,7 +243,8 @@ impl Deadline {
     }
 }
 
-/// The metadata of the call, from the headers of the request.
+/// Builds the gRPC metadata from an HTTP request's `Authorization`, `Accept` and `grpc-metadata-*`
+/// headers.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

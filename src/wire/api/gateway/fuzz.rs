@@ -67,9 +67,9 @@ fn example(field: &FieldDescriptor, choice: usize, depth: usize) -> Option<Value
     })
 }
 
-/// Decodes the body of a request; returns the path of the call and its messages. It panics
-/// if a message changes when it is written and read again, or if splitting the body in two
-/// pieces changes the messages.
+/// Decodes the JSON body of a request for a gateway path. Returns the gRPC method's path and the
+/// messages; `None` for an unknown path. Panics if a message changes in a JSON round trip, or if
+/// splitting the body at the offset `cut` changes the messages.
 pub fn take_json(path: &str, body: &[u8], cut: usize) -> Option<(&'static str, Vec<Bytes>)> {
     let method = routes::find(path)?;
     let takes_stream = method.kind == methods::Kind::BidiStream;

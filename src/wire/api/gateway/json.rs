@@ -14,8 +14,9 @@ use tonic::{Code, Status};
 
 use crate::api::status;
 
-/// Reads the first JSON value as a message; anything after it is ignored. `elements_max`
-/// limits the elements of all its lists together. Without a value, the message is empty.
+/// Converts the first JSON value in `json` to an encoded protobuf message of the type `kind`;
+/// anything after that value is ignored. Blank input gives an empty message. Fails if all arrays
+/// together have more than `elements_max` elements.
 pub(crate) fn decode(
     kind: &MessageDescriptor,
     json: &[u8],
@@ -60,14 +61,14 @@ fn list_elements(json: &[u8]) -> usize {
     elements
 }
 
-/// Writes a message as JSON.
+/// Converts an encoded protobuf message of the type `kind` to JSON.
 pub(crate) fn encode(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let mut json = Vec::new();
     write(kind, message, &mut json)?;
     Ok(json)
 }
 
-/// Writes a message as a line of a stream.
+/// Converts an encoded protobuf message to one line of a streamed response, `{"result":...}`.
 pub(crate) fn line(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let mut json = br#"{"result":"#.to_vec();
     write(kind, message, &mut json)?;
@@ -89,7 +90,7 @@ pub(crate) fn error(status: &Status) -> Vec<u8> {
     error.to_string().into_bytes()
 }
 
-/// Writes an error as the last line of a stream.
+/// Encodes an error as the last line of a streamed response, `{"error":...}`.
 pub(crate) fn error_line(status: &Status) -> Vec<u8> {
     [&br#"{"error":"#[..], &error(status), b"}\n"].concat()
 }

@@ -14,7 +14,7 @@ use super::json;
 use crate::api::status;
 use kat_proto::report::causes;
 
-/// Reads a body to its end.
+/// Reads a request body to its end. Fails if it has more than `bytes_max` bytes.
 pub(crate) async fn read_all(body: Body, bytes_max: usize) -> Result<Bytes, Status> {
     let mut pieces = body.into_data_stream();
     let mut whole = BytesMut::new();

@@ -29,8 +29,9 @@ use crate::api::memory::lines;
 use crate::api::memory::pool::{MemoryPool, PoolReservation};
 use crate::api::methods::Method;
 
-/// Messages up to this size, in bytes, are converted in one step. It is a multiple of three, so its
-/// Base64 has no padding.
+/// The number of protobuf bytes that are converted to JSON at a time; a message up to this size is
+/// converted whole. The number is a multiple of three, so that Base64 adds no padding within a
+/// value.
 const STEP_BYTES: usize = 12 << 10;
 /// The size of each part of a long JSON response, in bytes, without a memory limit.
 const PART_BYTES: usize = 128 << 10;
@@ -103,7 +104,7 @@ impl JsonResponses {
         !self.open.is_empty()
     }
 
-    /// Returns the response of a unary call, or the next part of it.
+    /// Returns the JSON response of a unary call, or the next part of a long response.
     pub(super) async fn next_part(&mut self) -> Result<Bytes, Status> {
         let (mut json, kind) = (Vec::new(), &self.method.output);
         if !self.has_rest() {
@@ -164,8 +165,9 @@ impl JsonResponses {
         self.open.push(OpenMessage { kind, end: self.position + len, last: None });
     }
 
-    /// Converts a part of a value, or a field, or the end of a message. No response has a field
-    /// of a fixed length, a map, or a list of numbers.
+    /// Converts the next unit of a long message to JSON: a part of a `bytes` value, a field, or the
+    /// message's end. Fixed-width fields, maps and lists of numbers are not handled, because no
+    /// response has them.
     async fn step(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
         if self.position < self.value_end {
             let part = self.read(STEP_BYTES.min(self.value_end - self.position)).await?;

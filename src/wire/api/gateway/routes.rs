@@ -60,7 +60,7 @@ const PATH_METHODS: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The prefixes of all paths; the second is for old clients.
+/// The prefixes of all gateway paths; `/v3beta/` is for old clients.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
 static ROUTES: LazyLock<BTreeMap<&str, &Method>> = LazyLock::new(|| {

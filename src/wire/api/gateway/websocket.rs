@@ -33,8 +33,8 @@ const TOKEN_COOKIE: &str = "token=";
 /// The maximum number of buffered client messages; beyond it, the client has to wait.
 const BUFFERED_MESSAGES_MAX: usize = 8;
 
-/// Lines up to this size, in bytes, fit into any connection's buffers and need no reservation. The
-/// refusal of one watcher is such a line.
+/// Response lines up to this size, in bytes, fit into any connection's buffers and need no memory
+/// reservation. The line that refuses one watcher is below this size.
 const SHORT_LINE_BYTES: usize = 4 << 10;
 
 /// Whether a request asks for a WebSocket.
@@ -47,7 +47,7 @@ fn has_word(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
     lists.flat_map(|list| list.split(',')).any(|entry| entry.trim().eq_ignore_ascii_case(word))
 }
 
-/// Upgrades a request to a WebSocket, and makes the call.
+/// Upgrades an HTTP request to a WebSocket, and serves the gateway call over that WebSocket.
 pub(crate) async fn open(gateway: Gateway, request: Request) -> Response {
     let (mut parts, _body) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {

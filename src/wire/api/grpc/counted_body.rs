@@ -51,7 +51,7 @@ pub(crate) fn count(
 pub(crate) struct CountedBody {
     body: Body,
     unsent: Arc<UnsentBytes>,
-    /// The claim for the body's bytes that are already in memory.
+    /// The guard that counts the body's bytes that are already in memory as unsent.
     made: UnsentClaim,
     _response: UnsentClaim,
     /// Whether the stream reserves its unsent bytes itself. It then must not wait here, where its

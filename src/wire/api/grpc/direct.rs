@@ -29,7 +29,8 @@ use kat_proto::etcdserverpb::response_op::Response as Reply;
 struct DirectCall<'a> {
     services: &'a Services,
     caller: &'a Credentials,
-    /// The budget for large responses; none for calls of the agent without a memory limit.
+    /// The memory budget for large responses; `None` for the agent's calls if there is no memory
+    /// limit.
     budget: Option<&'a ResponseBudget>,
     /// The connection's counter of unsent bytes, and its load account.
     unsent: &'a Arc<UnsentBytes>,
@@ -154,8 +155,8 @@ impl DirectCall<'_> {
         Ok(self.respond(response, Reply::ResponseDeleteRange).await)
     }
 
-    /// Records the call, with a response of `bytes` bytes, in the load statistics. Returns its
-    /// logger.
+    /// Records the call, with a response of `bytes` bytes, in the load statistics. Returns the
+    /// logger that writes the call's slow-request lines.
     fn finish(&mut self, bytes: usize) -> RequestLog<'_> {
         let took = self.tally.finish(bytes);
         let DirectCall { services, start, message, tally, .. } = &*self;

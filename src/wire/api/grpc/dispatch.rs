@@ -36,7 +36,7 @@ use kat_core::tasks::boxed;
 
 const GRPC_STATUS: &str = "grpc-status";
 
-/// The calls that a learner serves; of the ranges only those that are serializable.
+/// The gRPC methods that a learner serves. It serves Range only for serializable requests.
 const LEARNER_METHODS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
@@ -67,7 +67,7 @@ struct VersionCounters {
 pub(crate) type GrpcResponse = http::Response<Body>;
 
 impl Dispatcher {
-    /// A dispatcher whose streams end with `stop`.
+    /// Creates the dispatcher of one connection. Its streams end when `stop` is cancelled.
     pub(crate) fn new(
         services: Arc<Services>,
         client: ClientInfo,
@@ -79,7 +79,7 @@ impl Dispatcher {
         Dispatcher { services, stop, client, number, version: OnceLock::new(), unsent, account }
     }
 
-    /// Serves a call.
+    /// Checks a gRPC call's headers, counts the call in the metrics, and passes it to its service.
     pub(crate) async fn respond(
         &self,
         mut request: Box<http::Request<InboundBody>>,
@@ -175,7 +175,8 @@ impl Dispatcher {
         tally
     }
 
-    /// Prepares a request for a tonic service.
+    /// Adds the connection's state to a request's extensions, and wraps its body for a tonic
+    /// service.
     fn tonic_request(
         &self,
         mut request: http::Request<InboundBody>,

@@ -38,7 +38,7 @@ pub(crate) trait Handler: Send + Sync {
     ) -> BoxFuture<'_, http::Response<Body>>;
 }
 
-/// The handlers of a member, by the path of their method.
+/// The handlers of all gRPC methods, by method path.
 #[derive(Default)]
 pub(crate) struct Handlers(BTreeMap<&'static str, Box<dyn Handler>>);
 
@@ -145,7 +145,7 @@ macro_rules! stream_handler {
 stream_handler!(ServerStream, server_streaming, T);
 stream_handler!(BidiStream, streaming, Streaming<T>);
 
-/// Returns tonic's server side of a call, with the settings that all methods have.
+/// Returns tonic's server for one call, which accepts gzip and requests of up to `bytes_max` bytes.
 fn grpc<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
     Grpc::new(codec)
         .max_decoding_message_size(bytes_max)
@@ -154,7 +154,8 @@ fn grpc<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
         .send_compressed(Gzip)
 }
 
-/// A response that is not encoded yet: a large one is encoded on another thread.
+/// A response message of any type that is not encoded yet, so that a large one can be encoded on
+/// another thread.
 trait AnyMessage: Send {
     fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
 }

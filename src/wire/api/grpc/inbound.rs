@@ -25,10 +25,11 @@ use crate::api::grpc::lingering::LingeringBody;
 use crate::api::memory::intake::{RequestLimiter, stream_window_bytes};
 use kat_core::replica::Meter;
 
-/// The backlog, in bytes, at which the read-ahead task pauses, so that the client has to wait.
+/// The number of buffered request bytes at which the read-ahead task pauses, so that HTTP/2 flow
+/// control makes the client wait.
 const BACKLOG_BYTES_MAX: usize = 16 << 10;
-/// The maximum bytes that the call receives at a time. A backlog up to this size is covered by the
-/// call's own memory.
+/// The maximum number of bytes that the read-ahead task passes to the call at a time. Up to this
+/// many buffered bytes need no memory reservation of their own.
 const CHUNK_BYTES: usize = 2 << 10;
 
 /// The body of a request.
@@ -46,7 +47,8 @@ pub(crate) enum InboundBody {
 }
 
 impl InboundBody {
-    /// Starts a read-ahead task that counts the body's unread bytes against `intake`.
+    /// Starts a task that reads the body ahead of the call, and counts the buffered bytes in the
+    /// connection's memory limiter, `intake`.
     pub(crate) fn counted(self, intake: &Arc<RequestLimiter>) -> InboundBody {
         let InboundBody::Direct(body) = self else { return self };
         let (tx, chunks) = mpsc::channel(0);

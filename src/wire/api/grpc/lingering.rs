@@ -29,7 +29,8 @@ const LINGER_TIMEOUT: Duration = Duration::from_millis(250);
 static LINGER_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(budget::scaled(1 << 16)));
 
-/// The body of a request. If it is dropped unfinished, a task discards its rest.
+/// A request body that, if it is dropped before its end, is read and discarded for a short time, so
+/// that h2 need not reset the stream.
 pub(crate) struct LingeringBody {
     /// `None` only during the drop.
     body: Option<Incoming>,

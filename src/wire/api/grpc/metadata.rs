@@ -17,7 +17,8 @@ type GrpcResponse = Response<Body>;
 pub(crate) struct Metadata<'a> {
     /// Whether the content type is gRPC's.
     pub(crate) is_grpc: bool,
-    /// `hasleader: true`: the client prefers an error to waiting for a raft leader.
+    /// Whether the client has sent `hasleader: true`: it prefers an error to waiting for a raft
+    /// leader.
     pub(crate) wants_leader: bool,
     /// The client's timeout for the call.
     pub(crate) timeout: Option<Duration>,
@@ -93,7 +94,8 @@ impl<'a> Metadata<'a> {
         metadata
     }
 
-    /// The version of the client library as text.
+    /// Returns the `client-api-version` header as text, or `unknown` if it is missing. Fails if it
+    /// is not UTF-8.
     pub(crate) fn version(&self) -> Result<&'a str, Refusal> {
         let version = self.api_version.unwrap_or(b"unknown");
         std::str::from_utf8(version).map_err(|_utf8| status::INVALID_CLIENT_API_VERSION)
@@ -127,7 +129,8 @@ pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
     matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
-/// Reads a timeout of gRPC: up to eight digits and a unit.
+/// Parses a `grpc-timeout` header: up to eight digits and a unit. Returns `None` if it is
+/// malformed.
 pub(crate) fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     let (unit, digits) = value.as_bytes().split_last()?;
     if !(1..=8).contains(&digits.len()) || !digits.iter().all(u8::is_ascii_digit) {

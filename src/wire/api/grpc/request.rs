@@ -41,8 +41,8 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
     M::decode(message).map_err(|error| status::undecodable(&error.to_string(), Kind::Unary))
 }
 
-/// Reads the first message of a body, and returns it with its memory reservation if there is an
-/// `intake`. A compressed message is refused: such calls are served by tonic.
+/// Reads the first gRPC message of a body. With a memory limiter (`intake`), also returns the
+/// message's memory reservation. A compressed message is refused: tonic serves such calls.
 pub(crate) async fn receive(
     mut body: InboundBody,
     bytes_max: usize,
@@ -215,8 +215,8 @@ impl RequestBody {
         RequestBody { body, form, counter, held: Arc::default() }
     }
 
-    /// Makes the body count its messages' memory against `intake`, which exists under a memory
-    /// limit.
+    /// Makes the body count the memory of its messages in the connection's limiter, `intake`, which
+    /// is `None` without a memory limit.
     pub(crate) fn counted(mut self, intake: Option<Arc<RequestLimiter>>) -> RequestBody {
         match &mut self.form {
             BodyKind::One(Some(reader)) => reader.intake = intake,
@@ -256,7 +256,9 @@ fn poll_data(body: &mut InboundBody, cx: &mut Context<'_>) -> Poll<Option<Result
     }
 }
 
-/// Reads the message of a call, and returns it with its prefix.
+/// Polls for the single request message of a call, and returns it with its gRPC prefix. With
+/// `ops_max`, the message is a txn whose lists are checked against that limit. `held` receives the
+/// memory reservation.
 fn poll_message(
     body: &mut InboundBody,
     reader: &mut Option<MessageReader>,

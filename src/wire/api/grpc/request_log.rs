@@ -32,7 +32,7 @@ pub(crate) struct CallStart {
     pub(crate) remote: Option<SocketAddr>,
 }
 
-/// The sizes of a call, as etcd logs them.
+/// The counts and byte sizes of a call's request and response, for the `request stats` log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sizes {
     request_count: i64,
@@ -308,7 +308,7 @@ fn loggable_txn(txn: &pb::TxnRequest) -> String {
     text
 }
 
-/// The beginning of a key as text.
+/// Returns up to `CONTENT_BYTES_MAX` bytes of a key as text for the log.
 fn printable(key: &[u8]) -> String {
     let cut = &key[..key.len().min(CONTENT_BYTES_MAX)];
     String::from_utf8_lossy(cut).into_owned()

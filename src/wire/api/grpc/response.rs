@@ -103,7 +103,7 @@ impl HttpBody for Body {
     }
 }
 
-/// Makes the response with this message.
+/// Builds a successful gRPC response with one uncompressed message.
 pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
     encode(message, false).map_or_else(Status::into_http, |it| with_body(Body::Message(it)))
 }
@@ -145,7 +145,8 @@ pub(crate) async fn respond_chunked<M: Message>(
     with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
 }
 
-/// Sends a response with its share of the budget, if it has one.
+/// Attaches a memory reservation to a response, which holds it until the client has read the
+/// message. Without a `share`, returns the response unchanged.
 pub(crate) fn send_with_share(
     response: http::Response<Body>,
     share: Option<BudgetShare>,
@@ -157,7 +158,8 @@ pub(crate) fn send_with_share(
     })
 }
 
-/// Collects the message of a body.
+/// Reads a unary response body to its end, and returns the encoded message. Fails with the status
+/// in the trailers, if that is an error.
 pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
     let mut message = Bytes::new();
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {

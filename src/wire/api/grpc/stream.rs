@@ -19,7 +19,8 @@ use crate::api::methods::Kind;
 use crate::api::metrics::calls::MethodMetrics;
 use crate::api::status::{self, Refusal};
 
-/// How many election timeouts a stream with `hasleader` lasts without a raft leader.
+/// How many election timeouts without a raft leader end a stream whose client has set the
+/// `hasleader` header.
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 /// The memory of an open stream, in bytes: its task, its buffer and its HTTP/2 state.
@@ -107,7 +108,8 @@ pub(crate) async fn end_of_stream(
     }
 }
 
-/// The response body of a stream.
+/// The response body of a streaming call. It records the call's metrics, and ends the stream at a
+/// shutdown, the client's deadline or the loss of the raft leader.
 pub(crate) struct StreamBody {
     body: Body,
     end: Option<Pin<Box<dyn Future<Output = Refusal> + Send>>>,
@@ -134,8 +136,8 @@ impl StreamBody {
         StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
     }
 
-    /// Records the call in the load statistics now, and its messages as they are sent. `kept` holds
-    /// the stream's memory.
+    /// Records the call in the load statistics now, and its messages as they are sent. `kept` is
+    /// the stream's memory reservation, which the body holds until it is dropped.
     pub(crate) fn counted(mut self, tally: SharedTally, kept: StreamMemory) -> StreamBody {
         tally.with(|tally| tally.finish(0));
         (self.tally, self.kept) = (tally, kept);

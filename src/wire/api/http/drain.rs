@@ -25,8 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct DrainingBody(Option<InboundBody>);
 
 impl DrainingBody {
-    /// Wraps the body of a request. A client with `Expect` does not send its body before it
-    /// is asked to, so there is nothing to read.
+    /// Wraps a request's body so that its unread rest is drained on drop. A body with an `Expect`
+    /// header is not drained, because the client does not send it unasked.
     pub(crate) fn take(request: http::Request<InboundBody>) -> http::Request<axum::body::Body> {
         let is_withheld = request.headers().contains_key(http::header::EXPECT);
         request.map(|body| {

@@ -48,12 +48,12 @@ fn refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
     Some(refuse(StatusCode::FORBIDDEN, FOREIGN_ORIGIN_ERROR))
 }
 
-/// Marks a request that came over TLS. Its host name needs no check: a browser only sends
-/// it if the certificate is valid for that name.
+/// A request extension that marks a request received over TLS. Its `Host` header needs no check: a
+/// browser sends the request only if the server's certificate is valid for that name.
 #[derive(Clone, Copy)]
 pub(crate) struct TlsRequestMarker;
 
-/// Checks a request for a route of the client port, and adds the CORS headers.
+/// Middleware of the client port: checks a request's host and origin, and adds the CORS headers.
 pub(crate) async fn admit(
     State(member): MemberExtractor,
     request: Request,
@@ -83,8 +83,8 @@ pub(crate) async fn admit(
     response
 }
 
-/// Checks a request for a route of the metrics listener. As in etcd, those routes are served
-/// to every client if flags list the hosts.
+/// Middleware of the metrics listener: by default, checks a request's host and origin. If the etcd
+/// flags configure browser access, every request is served, as in etcd.
 pub(crate) async fn admit_probe(
     State(member): MemberExtractor,
     request: Request,
@@ -100,8 +100,9 @@ pub(crate) async fn admit_probe(
     }
 }
 
-/// Checks a request on the peer port. A member's request names an IP address, or a host in the
-/// member list. A web page's request has an origin, or names the host of that page.
+/// Middleware of the peer port. Accepts a request without an `Origin` whose host is an IP address
+/// or in the member list. Any other request may come from a web page, and is checked as on the
+/// metrics listener.
 pub(crate) async fn admit_member(
     State(member): MemberExtractor,
     request: Request,

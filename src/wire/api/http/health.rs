@@ -15,8 +15,8 @@ use kat_core::replica::Doubt;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::MemberId;
 
-/// How long a pod waits for stock etcd members to resolve its name. CoreDNS caches an answer for 30
-/// s.
+/// How long a pod waits for stock etcd members to resolve its DNS name. CoreDNS caches an answer
+/// for 30 seconds.
 const DNS_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The route `/health`: one result for all checks.
@@ -72,13 +72,14 @@ fn is_outvoted(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
 }
 
-/// Checks that the other members can reach this pod, because a rolling update stops the next member
-/// once this pod is ready.
+/// Checks that the other members can reach this StatefulSet pod, because a rolling update stops the
+/// next member once this pod is ready.
 ///
 /// - Stock etcd does not delay that stop until the others reach each other, and two new pods that
 ///   have each other's old address are no quorum.
-/// - Without the leader's stream, proposals are single requests, and are lost under load. A leader
-///   with another form of URL may be unable to open it, until the roll-out has changed it too.
+/// - Without a raft stream from the leader, proposals are single HTTP requests, and are lost under
+///   load. The pod does not wait for a leader whose peer URL has another form, which may be unable
+///   to open the stream until the roll-out reaches it.
 fn check_reached(member: &Member) -> Result<(), String> {
     let (peers, own) = (&member.peers, member.replica.identity().member);
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
@@ -96,7 +97,8 @@ fn check_reached(member: &Member) -> Result<(), String> {
     }
 }
 
-/// Reads a key, which need not exist. A stuck member fails, although its memory could answer.
+/// Probes the store by reading one key, which need not exist. Fails if the member is stuck (makes
+/// no progress), even though it could answer from memory.
 async fn read(member: &Member, is_serializable: bool) -> Result<(), Status> {
     if let Some(stall) = member.replica.stall() {
         return Err(Status::unavailable(format!("the member is stuck: {stall}")));

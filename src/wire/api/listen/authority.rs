@@ -45,7 +45,7 @@ impl Default for AuthorityRewriter {
     }
 }
 
-/// Checks received bytes frame by frame.
+/// Checks the `:authority` of received HTTP/2 frames, and replaces an invalid value.
 #[derive(Default)]
 struct FrameChecker {
     /// Received bytes of a frame that is not complete.

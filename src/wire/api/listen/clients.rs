@@ -21,20 +21,20 @@ use crate::api::metrics::registry::Gauge;
 use crate::net::http2::Role;
 use kat_core::budget;
 
-/// Bytes of the memory limit per guaranteed connection. That many connections are served, however
-/// much memory is in use.
+/// One client connection is guaranteed for every this many bytes of the memory limit. Guaranteed
+/// connections are served however much memory is in use.
 const ASSURED_BYTES_EACH: u64 = 128 << 10;
 /// The maximum number of connections that wait for memory. Beyond it, the oldest is refused,
-/// because the next one may be a probe.
+/// because the next connection may be a health probe.
 const WAITING_MAX: usize = 256;
 /// How often a waiting connection checks for free memory.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The path prefixes of probes, which never wait for memory.
+/// The path prefixes of health probes and metric scrapes, which never wait for memory.
 const PROBES: [&str; 5] =
     ["/health", "/livez", "/readyz", "/metrics", "/grpc.health.v1.Health/Check"];
 
-/// The connections of all clients of a member.
+/// Limits the number of a member's client connections, by file descriptors and by free memory.
 pub(crate) struct ClientLimit {
     files: ConnectionLimit,
     unused: Arc<Unused>,
@@ -44,7 +44,7 @@ pub(crate) struct ClientLimit {
     queue: Mutex<()>,
 }
 
-/// Counts a connection, until it is dropped.
+/// A guard that counts one client connection against the connection limit until it is dropped.
 pub(crate) struct ClientSlot {
     limit: Arc<ClientLimit>,
     pub(super) usage: Arc<Usage>,
@@ -62,7 +62,8 @@ impl ClientLimit {
         self.files.free().min(self.free_by_memory(usize::MAX))
     }
 
-    /// Returns how many further connections fit into the memory limit, or at least `enough`.
+    /// Returns how many further connections fit into the memory limit. If the guaranteed
+    /// connections alone reach `enough`, returns their number without measuring the memory in use.
     fn free_by_memory(&self, enough: usize) -> usize {
         let Some(limit) = budget::limit() else { return usize::MAX };
         let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
@@ -105,7 +106,8 @@ impl ClientLimit {
         }
     }
 
-    /// Counts an accepted connection, which ends with `stop` or to make room.
+    /// Registers an accepted connection. It is closed when `stop` is cancelled, or when it is idle
+    /// and a new connection needs its slot.
     pub(crate) fn add(
         self: &Arc<Self>,
         file: ConnectionSlot,
@@ -117,14 +119,16 @@ impl ClientLimit {
 }
 
 impl ClientSlot {
-    /// Returns whether a request must first call [`ClientSlot::wait`].
+    /// Returns whether a request for `path` must first wait for its connection's memory, in
+    /// [`ClientSlot::wait`].
     pub(super) fn must_wait(&self, path: &str) -> bool {
         budget::limit().is_some()
             && !self.usage.is_admitted.load(Ordering::Relaxed)
             && !PROBES.iter().any(|probe| path.starts_with(probe))
     }
 
-    /// Waits until the connection has its memory. Returns false if it must end first.
+    /// Waits until the memory limit admits the connection. Returns false if the connection is told
+    /// to close first.
     pub(super) async fn wait(&self) -> bool {
         self.usage.reach(Stage::Used);
         tokio::select! {

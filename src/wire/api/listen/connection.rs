@@ -59,8 +59,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients reuse connections after a pause: patroni sends a request every ten seconds.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The maximum number of open streams per connection, whatever the flag allows: a response that its
-/// client does not read uses up to 3 KiB, even without a body.
+/// The maximum number of open HTTP/2 streams per connection, even if `--max-concurrent-streams` is
+/// higher: a response that its client does not read uses up to 3 KiB, even without a body.
 const STREAMS_MAX: usize = 1 << 16;
 
 /// How long open requests may take to finish when the server stops.
@@ -108,7 +108,7 @@ pub(super) fn filtered(io: impl AnyIo, streams_max: u32) -> TokioIo<impl AnyIo> 
     TokioIo::new(Filtered { io, filter: ResetGuard::new(streams_max) })
 }
 
-/// The settings of connections that may speak HTTP/1.1 and HTTP/2.
+/// Returns hyper's builder for connections that may speak HTTP/1.1 or HTTP/2.
 pub(super) fn protocol<E>(executor: E, http2: &http2::Server) -> Builder<E> {
     let mut builder = Builder::new(executor);
     builder
@@ -122,7 +122,7 @@ pub(super) fn protocol<E>(executor: E, http2: &http2::Server) -> Builder<E> {
     builder
 }
 
-/// The settings of connections that may speak only HTTP/1.1.
+/// Returns hyper's builder for connections that may speak only HTTP/1.1.
 fn http1_protocol() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
@@ -137,7 +137,8 @@ fn http1_protocol() -> http1::Builder {
     builder
 }
 
-/// A hyper executor whose tasks inherit their connection's fairness flow and CPU meter.
+/// A hyper executor whose tasks inherit their connection's fair-scheduling identity (`Flow`) and
+/// CPU meter.
 #[derive(Clone, Copy)]
 struct InheritingExecutor;
 
@@ -377,8 +378,9 @@ pub(crate) fn channel(
     channel_to(move || Some((Arc::clone(&shared), stop.clone())), client)
 }
 
-/// Like `channel`, but each new connection goes to the member that `find` returns. `None` means
-/// that the member has stopped, and the connection is refused.
+/// Returns an in-memory gRPC channel that calls `find` for each new connection, to get the member's
+/// server state and stop token. If `find` returns `None`, the member has stopped, and the
+/// connection is refused.
 pub(crate) fn channel_to(
     find: impl Fn() -> Option<(Arc<ServerState>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
@@ -397,7 +399,7 @@ pub(crate) fn channel_to(
     lazy_channel(&http2::channel(), connector)
 }
 
-/// Counts the bytes that a connection receives, and notes whether it has sent any.
+/// A connection filter that counts the received bytes, and records whether any bytes were sent.
 struct TrafficCounter {
     /// Bytes received on this connection.
     received_bytes: Arc<AtomicU64>,

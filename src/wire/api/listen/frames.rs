@@ -27,8 +27,8 @@ pub(super) const DATA: u8 = 0;
 pub(super) const END_STREAM: u8 = 0x1;
 const PADDED: u8 = 0x8;
 
-/// DATA frames up to this size, in bytes, are merged, into at most the 16 KiB that HTTP/2 always
-/// allows.
+/// DATA frames with a payload up to this size, in bytes, are merged. A merged frame has at most the
+/// 16 KiB that HTTP/2 always allows.
 const SMALL_BYTES_MAX: usize = 1024;
 const MERGED_BYTES_MAX: usize = 16 << 10;
 
@@ -44,7 +44,7 @@ pub(crate) struct FrameMerger {
     uncharged: usize,
 }
 
-/// Finds the frames in the bytes of a connection.
+/// Tracks the HTTP/2 frame boundaries in a connection's received bytes, across reads.
 #[derive(Default)]
 struct Frames {
     /// Bytes of the preface that were received.

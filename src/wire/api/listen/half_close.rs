@@ -33,7 +33,7 @@ const NONE: u8 = 0;
 const OPEN: u8 = 1;
 const BUFFERED: u8 = 2;
 
-/// The state of the response on a connection. HTTP/1 has one at a time.
+/// Whether a response is pending on an HTTP/1 connection, which has one response at a time.
 #[derive(Clone, Default)]
 pub(super) struct ResponseState(Arc<AtomicU8>);
 

@@ -16,8 +16,8 @@ use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 /// How long the first byte and a TLS handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Does the handshake and serves a client connection until it closes, or until one second after its
-/// slot is cancelled.
+/// Does any TLS handshake, and then serves a client connection until it closes. A shutdown or an
+/// eviction gives open requests one second to finish.
 pub(crate) async fn serve(
     shared: Arc<ServerState>,
     accepted: AcceptedStream,
@@ -62,7 +62,7 @@ pub(super) async fn identify(
     shown.ok()?.inspect(|_| usage.reach(Stage::Connected))
 }
 
-/// A client before any handshake: only its address is known.
+/// Returns the identity of a client without TLS, of which only the address is known.
 fn plain(accepted: &AcceptedStream) -> ClientInfo {
     ClientInfo { remote: accepted.address(), ..ClientInfo::default() }
 }

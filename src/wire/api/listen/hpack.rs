@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 const AUTHORITY: usize = 1;
 const NAME: &[u8] = b":authority";
 
-/// The letter that the new value consists of, and its Huffman code.
+/// The letter that fills a replaced `:authority` value, and the letter's Huffman code.
 const LETTER: u8 = b'a';
 const LETTER_CODE: u8 = 0b00011;
 const LETTER_BITS: usize = 5;

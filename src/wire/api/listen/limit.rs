@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// and other members.
 const RESERVED_DESCRIPTORS: u64 = 150;
 
-/// The fewest connections with which a member can work.
+/// The lowest connection limit of any listener: a member cannot work with fewer connections.
 const CONNECTIONS_MIN: u64 = 8;
 
 /// The lowest connection limit of a peer listener.
@@ -36,7 +36,8 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionLimit {
-    /// The limit for all clients together.
+    /// Creates the limit for all client connections together, from the process's limit of open
+    /// files.
     pub(crate) fn for_clients() -> ConnectionLimit {
         let limit = limit();
         ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED_DESCRIPTORS))

@@ -110,7 +110,7 @@ impl Listener {
     /// A listener on a Unix socket. It replaces any file with this path.
     ///
     /// # Errors
-    /// The file cannot be created.
+    /// Fails if an existing file cannot be removed, or the socket cannot be bound.
     pub fn unix(path: &Path) -> io::Result<Listener> {
         unless_missing(fs::remove_file(path))?;
         let socket = Socket::Unix(UnixListener::bind(path)?, SocketFile(path.to_owned()).into());
@@ -120,7 +120,7 @@ impl Listener {
     /// Returns a second listener on the same socket.
     ///
     /// # Errors
-    /// No file descriptor is left.
+    /// Fails if the socket cannot be duplicated, for example because no file descriptor is left.
     #[doc(hidden)]
     pub fn try_clone(&self) -> io::Result<Listener> {
         let socket = match &self.socket {
@@ -243,7 +243,7 @@ impl Listener {
 /// Enables TCP keep-alive, so that the kernel closes a connection whose other end is unreachable.
 ///
 /// # Errors
-/// The connection has failed.
+/// Fails if a socket option cannot be set, for example because the connection has failed.
 pub fn probe(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
@@ -258,8 +258,8 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 }
 
 impl AcceptedStream {
-    /// Moves a connection to another runtime: the returned function must be called there,
-    /// because a stream is woken by the runtime in which it was created.
+    /// Detaches the connection from its tokio runtime, so that it can move to another one. The
+    /// returned function must be called in the new runtime, and registers the socket there.
     pub(crate) fn detach(self) -> io::Result<impl FnOnce() -> io::Result<AcceptedStream> + Send> {
         enum Detached {
             Tcp(std::net::TcpStream),

@@ -36,7 +36,7 @@ const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const WINDOW_UPDATE: u8 = 8;
 
-/// The highest bit of a stream identifier is reserved.
+/// The mask of an HTTP/2 stream ID, without the reserved highest bit.
 const STREAM_BITS: u32 = u32::MAX >> 1;
 
 /// The number of frames after which reading yields, so that h2 can write. Otherwise h2 would read
@@ -46,19 +46,22 @@ const BATCH_FRAMES: usize = 256;
 /// How long h2 remembers a reset stream.
 const RESET_RETENTION: Duration = Duration::from_secs(5);
 
-/// The resets within `RESET_RETENTION` that a connection may cause without a share of the common
-/// budget, if there is no memory limit. A share up to this size counts as small.
+/// The number of stream resets per `RESET_RETENTION` that a connection may cause without using the
+/// process-wide reset budget, if there is no memory limit. A connection that has taken fewer resets
+/// than this from the budget may also use the budget's reserve.
 const FREE_RESETS: usize = 1024;
 
-/// The resets that need no share under a memory limit. With one more batch, and across two time
-/// windows, they use a quarter of the memory that `clients.rs` counts for a connection.
+/// The number of stream resets that a connection may cause without using the process-wide reset
+/// budget, under a memory limit. With one more batch of frames, and across two time windows, they
+/// use a quarter of the memory that `clients.rs` counts for a connection.
 const LIMITED_FREE_RESETS: usize = 16;
 
-/// The number of resets in the common budget that only connections with a small share may use.
+/// The part of the process-wide reset budget, in stream resets, that is reserved for connections
+/// that have used little of the budget.
 const RESERVED_RESETS: usize = 1 << 17;
 
-/// The common budget for resets beyond each connection's allowance: twice the most that h2
-/// remembers for one connection, plus the reserve.
+/// The process-wide budget for stream resets beyond each connection's allowance: twice the most
+/// that h2 remembers for one connection, plus `RESERVED_RESETS`.
 static SHARED_RESETS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(budget::scaled((1 << 18) + RESERVED_RESETS)));
 
@@ -81,7 +84,7 @@ pub(super) struct ResetGuard {
     is_flushed: bool,
     /// `Some` while the socket's writes are backed up.
     backlog: Option<Backlog>,
-    /// Whether a read waits for a write.
+    /// Whether reading is paused until the socket's writes are flushed.
     is_stopped: bool,
     resets: Resets,
     pause: Option<Pin<Box<Sleep>>>,
@@ -107,7 +110,8 @@ struct Resets {
     share: usize,
 }
 
-/// Finds the frame headers in the bytes of one direction.
+/// Finds the HTTP/2 frame headers in the bytes that a connection receives, or in those that it
+/// sends.
 #[derive(Default)]
 struct Scanner {
     head: [u8; FRAME_HEADER_BYTES],
@@ -149,7 +153,8 @@ impl Resets {
         BATCH_FRAMES.min(self.free + self.budget.available_permits())
     }
 
-    /// Counts a reset, and returns whether the connection has memory for it.
+    /// Counts a stream reset, and returns false if the reset budget is exhausted. `remembered_max`
+    /// is the most reset streams that h2 remembers for a connection.
     fn add(&mut self, remembered_max: usize) -> bool {
         if RESET_RETENTION <= self.since.elapsed() {
             (self.count, self.since) = (0, Instant::now());
@@ -220,7 +225,8 @@ impl ResetGuard {
         Poll::Ready(())
     }
 
-    /// Counts frames until the batch is full, and returns how many of the bytes h2 may get.
+    /// Counts the received frames until the read batch is full, and returns how many leading bytes
+    /// of `all` may be passed to h2.
     fn on_received(&mut self, all: &[u8]) -> usize {
         let (mut bytes, batch_max) = (all, self.resets.batch_max());
         while let Some((kind, _, stream)) = self.received.next(&mut bytes) {

@@ -27,9 +27,11 @@ use tokio_util::sync::CancellationToken;
 use crate::api::listen::limit::{ConnectionLimit, ConnectionSlot};
 use crate::net::http2::Role;
 
-/// A connection that has sent no request is closed before all others after this time.
+/// The idle time after which a connection that has never sent a request is the first to be closed
+/// at the connection limit.
 const SILENT_MIN: Duration = Duration::from_secs(2);
-/// The minimum idle time after which a connection that has sent a request may be closed.
+/// The minimum idle time before a connection that has sent a request may be closed at the
+/// connection limit.
 const UNUSED_MIN: Duration = Duration::from_secs(1);
 /// The minimum idle time before a connection is closed during a flood of a metrics or peer
 /// listener. Such a listener has few connections, and a probe or a peer must not wait for long.
@@ -39,7 +41,7 @@ const PAGES_HANDSHAKE_MIN: Duration = Duration::from_millis(250);
 /// The minimum number of connections without a request that count as a flood. They must also be an
 /// eighth of the idle connections.
 const FLOOD_MIN: usize = 4;
-/// How long a client listener waits for a closing connection before it closes the next one.
+/// How long a full client listener waits for a free slot before it closes the next idle connection.
 const END_EVERY: Duration = Duration::from_millis(100);
 
 /// The progress of a connection towards its first request.
@@ -55,8 +57,8 @@ pub(super) enum Stage {
     Used,
 }
 
-/// The connections of a listener. They are searched only at the limit, so that a request takes no
-/// lock that connections share.
+/// Tracks a listener's connections, and closes an idle one when the connection limit is reached.
+/// The table is searched only at the limit, so that a request takes no lock that connections share.
 pub(super) struct Unused {
     role: Role,
     last: AtomicU64,
@@ -77,7 +79,8 @@ impl Unused {
         }
     }
 
-    /// Closes an idle connection if no slot is free, and waits briefly for a slot.
+    /// Closes an idle connection if no slot is free, and waits briefly for the future `slot`.
+    /// Returns `None` if no slot became free in time.
     pub(super) async fn make_room(
         &self,
         limit: &ConnectionLimit,
@@ -90,8 +93,8 @@ impl Unused {
         timeout(wait, slot).await.ok()
     }
 
-    /// Closes the next idle connection among those that `is_chosen` accepts, in the order that the
-    /// module describes. Returns whether it closed one.
+    /// Closes one idle connection among those that `is_chosen` accepts, preferring connections that
+    /// have sent no request. Returns whether it closed one.
     pub(super) fn end_one(&self, is_chosen: impl Fn(&Usage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
         let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
@@ -107,8 +110,9 @@ impl Unused {
     }
 }
 
-/// Chooses the connection to close, by stage and idle time. `None` in the list stands for a
-/// connection that is already closing: it still has its slot, so it counts towards a flood.
+/// Chooses the idle connection to close, or `None` if all must stay. Each element of `unused` has a
+/// connection's stage, idle time and handle. The handle is `None` if the connection is already
+/// closing: it still has its slot, so it counts towards a flood.
 fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> Option<T> {
     let many = FLOOD_MIN.max(unused.len() / 8);
     let unserved = unused.iter().filter(|it| it.0 != Stage::Used).count();
@@ -134,7 +138,7 @@ fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> 
     older(min).max_by_key(|it| (it.0 != Stage::Handshake, it.1))?.2
 }
 
-/// The open requests of a connection.
+/// Tracks one connection's open requests and idle time, so that an idle connection can be closed.
 pub(crate) struct Usage {
     unused: Arc<Unused>,
     number: u64,
@@ -186,7 +190,7 @@ impl Usage {
         (state.open, state.stage) = (state.open + 1, Stage::Used);
     }
 
-    /// Returns when the connection must make room for another one.
+    /// Waits until the connection is told to close, normally to free its slot for a new connection.
     pub(super) async fn displaced(&self) {
         self.end.cancelled().await;
     }
@@ -212,7 +216,7 @@ impl Drop for Usage {
     }
 }
 
-/// A request that is open until its response has been sent.
+/// A guard that counts a request as open on its connection, until its response has been sent.
 pub(super) struct OpenRequest(Arc<Usage>);
 
 impl OpenRequest {

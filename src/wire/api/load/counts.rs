@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use kat_core::store::key_text;
 
-/// Durations below two to this power, in microseconds, share the first bucket.
+/// The base-2 logarithm of the latency histogram's lowest bound, in microseconds. Shorter durations
+/// share the first bucket.
 const FIRST_OCTAVE: u32 = 5;
 /// The number of latency buckets: four for each doubling, up to half a minute. Longer calls share
 /// the last bucket.

@@ -89,7 +89,8 @@ impl CallSubject {
         CallSubject::new(op, &range.key, &range.range_end)
     }
 
-    /// Returns the subject of a txn branch, which is counted as its costliest compare or operation.
+    /// Returns the operation and keys under which a txn branch is counted: those of its costliest
+    /// compare or operation, `part`.
     pub(crate) fn branch(part: Option<CostliestOp<'_>>) -> CallSubject {
         part.map_or(CallSubject::named("txn"), |part| CallSubject::new(part.op, part.key, part.end))
     }

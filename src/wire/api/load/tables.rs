@@ -18,8 +18,8 @@ use super::counts::{Client, Counts};
 pub(super) const KEPT_ENTRIES_MAX: usize = 256;
 /// The number of entries at which a thread's tables are merged into the member's tables.
 const SHARD_ENTRIES_MAX: usize = 2 * KEPT_ENTRIES_MAX;
-/// A call with this much CPU time, in nanoseconds, always gets an entry. A get uses a hundredth of
-/// it.
+/// A call that uses at least this much CPU time, in nanoseconds, always gets an entry in a load
+/// table; cheaper calls are sampled. A get uses a hundredth of this time.
 const ALWAYS_SAMPLED_NANOS: u64 = 1 << 21;
 
 /// One call, or one response of a stream, as the input to the load tables.
@@ -37,7 +37,8 @@ pub(super) struct Record<'a> {
     pub(super) micros: Option<u64>,
 }
 
-/// Keyed hashes of the parts of a record. An entry is identified by its hash alone.
+/// Keyed hashes of a call's client, prefix and key. Load table entries are identified by these
+/// hashes alone.
 #[derive(Clone, Copy)]
 pub(super) struct Hashes {
     /// The hashes of the client, of the operation and prefix, and of the operation and key.
@@ -59,7 +60,8 @@ pub(super) struct Entry {
     /// CPU time, or any if none does (the majority vote of Boyer and Moore).
     pub(super) client: Client,
     pub(super) port: u16,
-    /// The lead of `client` and of `port` in the majority vote, in nanoseconds of CPU time.
+    /// The vote margins of `client` and of `port` in the Boyer-Moore majority vote, in nanoseconds
+    /// of CPU time.
     client_lead: u64,
     port_lead: u64,
     pub(super) counts: Counts,
@@ -97,8 +99,8 @@ impl Entry {
     }
 }
 
-/// Counts `work` against the lead of the majority vote's candidate; returns whether the challenger
-/// now leads.
+/// Does one step of the Boyer-Moore majority vote: subtracts a challenger's CPU time, `work`, from
+/// the current candidate's margin, `lead`. Returns whether the challenger becomes the candidate.
 fn outvotes(lead: &mut u64, work: u64) -> bool {
     let wins = work > *lead;
     *lead = lead.abs_diff(work);
@@ -115,7 +117,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Counts a record under an id and a key; returns false if it gets no entry.
+    /// Adds a call to the entry `id`, which is created with `key` if needed. Returns false if
+    /// sampling left the call out.
     fn count(&mut self, id: u64, key: Option<&[u8]>, call: &mut CountContext<'_>) -> bool {
         let CountContext { record, hashes, .. } = *call;
         if let Some(at) = self.places.get(&id) {
@@ -214,7 +217,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Counts a record.
+    /// Adds a call to the tables by client and prefix, and to the table by key or by watch.
     pub(super) fn count(&mut self, record: &Record<'_>, hashes: Hashes, dice: &mut SamplingRng) {
         let call = &mut CountContext { record, hashes, dice };
         self.work = self.work.saturating_add(record.counts.work);
@@ -229,7 +232,8 @@ impl Tables {
         }
     }
 
-    /// Whether a table has as many entries as a thread may keep.
+    /// Whether any table has `SHARD_ENTRIES_MAX` entries, so that the thread must merge its tables
+    /// into the member's.
     pub(super) fn is_full(&self) -> bool {
         self.all().iter().any(|table| table.entries.len() >= SHARD_ENTRIES_MAX)
     }
@@ -244,7 +248,7 @@ impl Tables {
         self.work = self.work.saturating_add(other.work);
     }
 
-    /// Keeps `KEPT_ENTRIES_MAX` entries in each table.
+    /// Shrinks each table to the `KEPT_ENTRIES_MAX` entries with the most CPU time.
     pub(super) fn prune(&mut self) {
         for pair in self.pairs.prune() {
             let id = client_id(pair.hashes, pair.op);
@@ -273,7 +277,8 @@ impl Tables {
     }
 }
 
-/// The id of a client and an operation. Names of operations are few, so a checksum is enough.
+/// Returns the entry ID for a client and an operation. Operation names are few, so a checksum of
+/// the name is enough.
 fn client_id(hashes: Hashes, op: &str) -> u64 {
     op.bytes().fold(hashes.client, |id, byte| id.rotate_left(7) ^ u64::from(byte))
 }

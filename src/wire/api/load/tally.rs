@@ -30,8 +30,8 @@ const PREPAID_NANOS: u64 = 1000;
 const PREPAID_BYTES_PER_NANO: u64 = 4;
 /// The CPU time, in nanoseconds, of accepting and closing a connection, which no call measures.
 const CONNECTION_COST_NANOS: u64 = 100_000;
-/// The threshold, in nanoseconds, from which an open stream's CPU time is recorded without a
-/// response. `CONNECTION_UNCHARGED_NANOS_MIN` is the threshold for a connection.
+/// The unrecorded CPU time, in nanoseconds, at which an open stream's load is recorded even though
+/// it has sent no response. `CONNECTION_UNCHARGED_NANOS_MIN` is that threshold for a connection.
 const STREAM_UNCHARGED_NANOS_MIN: u64 = 200_000;
 const CONNECTION_UNCHARGED_NANOS_MIN: u64 = 20_000_000;
 
@@ -112,7 +112,8 @@ fn name(whole: &Arc<str>) -> Option<Arc<str>> {
     Some(whole[..end].into())
 }
 
-/// Records one call in the load statistics. The connection's account is borrowed or shared.
+/// Records one call in the load statistics, at the latest when it is dropped. `A` is a reference or
+/// an `Arc` to the connection's load account.
 pub(crate) struct CallTally<A: Deref<Target = ConnectionAccount>> {
     account: A,
     user: Option<VerifiedUser>,
@@ -126,7 +127,7 @@ pub(crate) struct CallTally<A: Deref<Target = ConnectionAccount>> {
 }
 
 impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
-    /// Creates the tally of a call of `method`. `user` is set if the call has a token.
+    /// Creates the load record of a call of `method`. `user` is set if the call has a token.
     pub(crate) fn new(
         account: A,
         user: Option<VerifiedUser>,
@@ -155,7 +156,8 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
         took
     }
 
-    /// Returns a tally for the rest of a response that is read while it is sent.
+    /// Returns a shared copy of this load record, which counts the rest of a response that is read
+    /// from the store while it is sent.
     pub(crate) fn continued(&self, account: Arc<ConnectionAccount>) -> SharedTally {
         let (user, subject) = (self.user.clone(), self.subject.clone());
         let (began, took) = (self.began, self.took);
@@ -171,7 +173,8 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
         SlowCallLabels { prefix: prefix.unwrap_or_default(), client, busiest }
     }
 
-    /// The client under the name of its user, once its token has been verified.
+    /// Returns the client, named after the user of the call's token; `None` unless a token was
+    /// verified.
     fn user(&self) -> Option<Client> {
         let name = name(self.user.as_ref()?.get()?)?;
         Some(Client { name: Some(name), address: self.account.client.address })
@@ -200,32 +203,32 @@ pub(crate) struct SlowCallLabels {
     pub(crate) busiest: window::BusiestLoad,
 }
 
-/// The tally of a call that tonic serves. The dispatcher passes it to the service in the
-/// extensions of the request; the default counts nothing.
+/// A shared handle to the load record of a call that tonic serves. The dispatcher passes it to the
+/// service in the request's extensions. The default value counts nothing.
 #[derive(Clone, Default)]
 pub(crate) struct SharedTally(Option<Arc<Mutex<CallTally<Arc<ConnectionAccount>>>>>);
 
 impl SharedTally {
-    /// Shares the tally of a call.
+    /// Wraps a call's load record, so that the dispatcher and the service can share it.
     pub(crate) fn new(tally: CallTally<Arc<ConnectionAccount>>) -> SharedTally {
         SharedTally(Some(Arc::new(Mutex::new(tally))))
     }
 
-    /// Returns the tally of a bidirectional stream. The stream itself is not counted as a call: its
-    /// service counts each message instead.
+    /// Returns the load record of a bidirectional stream. The stream itself is not counted as a
+    /// call: its service counts each message instead.
     pub(crate) fn of_stream<T>(request: &tonic::Request<T>) -> SharedTally {
         let shared = SharedTally::of(request);
         shared.with(|tally| tally.took = Some(Duration::ZERO));
         shared
     }
 
-    /// The tally of a request.
+    /// Returns the load record in a request's extensions, or a handle that counts nothing.
     pub(crate) fn of<T>(request: &tonic::Request<T>) -> SharedTally {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
-    /// Excludes a call and its CPU time from the load statistics, so that `top` does not list
-    /// itself.
+    /// Excludes a call and its CPU time from the load statistics, so that `kat-agent top` does not
+    /// list its own calls.
     pub(crate) fn leave_out(&self) {
         self.with(|tally| {
             tally.account.meter.take(Instant::now());
@@ -233,7 +236,7 @@ impl SharedTally {
         });
     }
 
-    /// Records a request's operation, keys and size in its tally, and returns the tally.
+    /// Stores a request's operation, keys and size in its load record, and returns that record.
     pub(crate) fn describe<T: prost::Message>(
         request: &tonic::Request<T>,
         subject: impl FnOnce(&T) -> CallSubject,
@@ -246,7 +249,7 @@ impl SharedTally {
         shared
     }
 
-    /// Reads or changes the tally.
+    /// Runs `work` on the locked load record; returns `None` if this handle counts nothing.
     pub(crate) fn with<T>(
         &self,
         work: impl FnOnce(&mut CallTally<Arc<ConnectionAccount>>) -> T,
@@ -254,7 +257,7 @@ impl SharedTally {
         self.0.as_ref().map(|tally| work(&mut tally.lock()))
     }
 
-    /// Counts more bytes of the response to a call that has been counted.
+    /// Adds `bytes` response bytes to the load statistics, without counting another call.
     pub(crate) fn count_sent(&self, bytes: usize) {
         let counts = Counts { bytes_out: bytes as u64, ..Counts::default() };
         self.with(|tally| tally.record(&tally.subject, counts, None, Instant::now()));

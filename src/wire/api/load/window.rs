@@ -18,8 +18,8 @@ use super::tables::{Entry, Hashes, Record, SamplingRng, Table, Tables};
 use kat_core::store::key_text;
 
 const STEP_SECONDS: u64 = 5;
-/// The weight of each step's CPU time, in percent, the newest step first. The weight halves every
-/// ten seconds, so that a new load soon ranks above one that has ended.
+/// The weight of the CPU time of each five-second interval (step), in percent, the newest first.
+/// The weight halves every ten seconds, so that a new load soon ranks above one that has ended.
 const WEIGHTS: [u64; 12] = [100, 71, 50, 35, 25, 18, 13, 9, 6, 4, 3, 2];
 const STEPS: u64 = WEIGHTS.len() as u64;
 /// The number of five-second steps that count as recent load: between 10 and 15 seconds.
@@ -52,7 +52,7 @@ pub struct Load {
 #[repr(align(128))]
 struct Shard(Mutex<ShardState>);
 
-/// What a thread has counted since it last merged its tables.
+/// The load that a thread has counted since it last merged its tables into the member's.
 struct ShardState {
     step: u64,
     ends: Instant,
@@ -125,7 +125,7 @@ pub(crate) struct BusiestLoad {
 }
 
 impl Load {
-    /// The load of a member that begins to serve now.
+    /// Creates empty load statistics, whose first interval begins at `now`.
     pub(crate) fn new(now: Instant) -> Load {
         let current = || ShardState {
             step: 0,
@@ -142,7 +142,8 @@ impl Load {
         }
     }
 
-    /// Returns the counts of the last minute. It may take some milliseconds.
+    /// Returns the load of the last minute, grouped as `by` says. Merging the tables may take some
+    /// milliseconds.
     pub fn report(&self, by: LoadGrouping) -> LoadReport {
         self.report_at(by, Instant::now())
     }
@@ -217,8 +218,9 @@ impl Load {
         }
     }
 
-    /// Returns the prefix and client with the largest sum of `figure` in the last `count` steps,
-    /// and that sum.
+    /// Returns the pair of prefix and client with the largest sum of `figure` over its entries in
+    /// the last `count` five-second intervals, and that sum. Entries for which `figure` returns
+    /// `None` are skipped.
     fn largest(
         &self,
         now: Instant,
@@ -239,7 +241,8 @@ impl Load {
         Some((BusiestLoad { prefix, client: client.to_string() }, sum))
     }
 
-    /// Merges the tables of all threads, and returns the steps.
+    /// Merges the load tables of all threads, and returns the locked tables of each five-second
+    /// interval.
     fn merge_shards(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Tables>> {
         for shard in &self.shards {
             self.merge(&mut shard.0.lock(), now);
@@ -247,7 +250,8 @@ impl Load {
         self.steps.lock()
     }
 
-    /// Moves the tables of a thread to their step, and drops the steps that are too old.
+    /// Moves a thread's load tables into their five-second interval, and drops intervals older than
+    /// a minute.
     #[cold]
     fn merge(&self, current: &mut ShardState, now: Instant) {
         let tables = std::mem::take(&mut current.tables);
@@ -267,12 +271,12 @@ impl Load {
         now.saturating_duration_since(self.began).as_secs() / STEP_SECONDS
     }
 
-    /// Returns the number of the oldest of the last `count` steps.
+    /// Returns the number of the oldest of the last `count` five-second intervals.
     fn first_step(&self, now: Instant, count: u64) -> u64 {
         (self.step(now) + 1).saturating_sub(count)
     }
 
-    /// The time that the steps cover; a second at least.
+    /// Returns the time that the load statistics cover: between a second and a minute.
     fn period(&self, now: Instant) -> Duration {
         let first = self.began + Duration::from_secs(self.first_step(now, STEPS) * STEP_SECONDS);
         now.saturating_duration_since(first).max(Duration::from_secs(1))

@@ -29,25 +29,27 @@ use crate::api::status;
 use kat_core::budget;
 use kat_core::store::Cost;
 
-/// Returns the size, in bytes, from which a response needs a share of the budget. Smaller responses
-/// count as unsent bytes of their connection (`unsent.rs`).
+/// Returns the size, in bytes, at or above which a response must reserve memory from the response
+/// budget. Smaller responses count as unsent bytes of their connection (`unsent.rs`).
 pub(crate) fn large_bytes_min() -> usize {
     budget::scaled(256 << 10).max(48 << 10)
 }
 
 /// Responses above this size, in bytes, wait in the large-response queue.
 const SMALL_BYTES_MAX: usize = 4 << 20;
-/// The divisor for the small-response queue's part of the budget: a quarter.
+/// The queue for small responses gets the response budget divided by this number.
 const SMALL_QUEUE_DIVISOR: usize = 4;
 
-/// The divisor for the chunk queue's size: half of the two response queues together.
+/// The queue for re-readable chunks gets the response budget divided by this number, in addition to
+/// that budget.
 const CHUNK_QUEUE_DIVISOR: usize = 2;
 
 /// The time that a client has to read a response, plus a second for each
 /// `READ_BYTES_PER_SECOND_MIN` bytes. After that, waiting calls may reclaim the response's memory.
 const READ_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// The time that a client has to read a chunk that can be read from the store again.
+/// The time that a client has to read a chunk of a streamed range or watch response. After that,
+/// the chunk's memory may be reclaimed, and the chunk is read from the store again.
 const CHUNK_GRACE: Duration = Duration::from_millis(100);
 
 /// The memory overhead of a key besides its row, in bytes, while it is found, sorted and decoded.
@@ -78,11 +80,11 @@ impl Encoding {
     }
 }
 
-/// A share of the memory budget, carried in the extensions of a tonic response.
+/// A reservation from the response memory budget, carried in the extensions of a tonic response.
 #[derive(Clone)]
 struct AttachedShare(Arc<Mutex<Option<BudgetShare>>>);
 
-/// Makes the response of a tonic service, with its share of the budget.
+/// Builds a tonic response that carries its memory reservation, `share`, in its extensions.
 pub(crate) fn with_share<T>(message: T, share: Option<BudgetShare>) -> tonic::Response<T> {
     let mut response = tonic::Response::new(message);
     if share.is_some() {
@@ -91,7 +93,7 @@ pub(crate) fn with_share<T>(message: T, share: Option<BudgetShare>) -> tonic::Re
     response
 }
 
-/// Takes the share out of the response of a tonic service.
+/// Removes the memory reservation from the extensions of a tonic response, if it has one.
 pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<BudgetShare> {
     extensions.remove::<AttachedShare>().and_then(|AttachedShare(share)| share.lock().take())
 }
@@ -103,7 +105,8 @@ pub(crate) struct ResponseBudget {
     chunks: Arc<Queue>,
 }
 
-/// A part of the budget, and the calls that wait for it.
+/// One part of the response memory budget, with the calls that wait for it and the responses that
+/// hold it.
 struct Queue {
     turns: FairSemaphore,
     /// Responses that are being sent.
@@ -114,8 +117,8 @@ struct Queue {
 pub(crate) struct BudgetShare {
     permits: OwnedSemaphorePermit,
     queue: Arc<Queue>,
-    /// The share's bytes in the memory pool, under a memory limit. They may exceed its queue's
-    /// size.
+    /// The reserved bytes as the memory pool counts them, under a memory limit. They may exceed the
+    /// size of the reservation's queue.
     pub(crate) counted: Option<PoolReservation>,
 }
 
@@ -185,8 +188,8 @@ impl ResponseBudget {
         self.chunks.reserve(bytes, CHUNK_GRACE).await
     }
 
-    /// Returns the share for a message of `bytes` bytes that is already in memory: the given
-    /// `share`, or else a new one. Returns `None` for a small message, which needs no share.
+    /// Returns the memory reservation for a message of `bytes` bytes that is already in memory: the
+    /// given `share`, or else a new one. Returns `None` for a small message, which needs none.
     pub(crate) async fn reserve_unless_held(
         &self,
         share: Option<BudgetShare>,
@@ -212,8 +215,8 @@ impl Queue {
         Queue { turns: FairSemaphore::new(bytes / UNIT_BYTES), sending: Mutex::default() }
     }
 
-    /// Waits for a share of `bytes` bytes, and reclaims memory from slow clients at the interval
-    /// `every`.
+    /// Waits until `bytes` bytes are reserved. While it waits, it reclaims memory from slow clients
+    /// at the interval `every`.
     async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> BudgetShare {
         let (units, reclaim) = (bytes.div_ceil(UNIT_BYTES), || self.reclaim(Instant::now()));
         let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
@@ -235,14 +238,16 @@ impl Queue {
 }
 
 impl BudgetShare {
-    /// Begins to send a response. The share shrinks to the size of the response.
+    /// Attaches a response's content to this memory reservation, and starts the client's read
+    /// deadline. The reservation shrinks to the content's size.
     pub(crate) fn send(self, content: impl Into<UnsentContent>) -> LargeResponse {
         let content = content.into();
         let seconds = content.bytes() as u64 / READ_BYTES_PER_SECOND_MIN;
         self.send_within(content, READ_GRACE_PERIOD + Duration::from_secs(seconds))
     }
 
-    /// Like `send`, with the shorter deadline of a chunk that can be read from the store again.
+    /// Attaches a chunk to this memory reservation, with the short read deadline of data that can
+    /// be read from the store again.
     pub(crate) fn send_chunk(self, chunk: Bytes) -> LargeResponse {
         self.send_within(chunk.into(), CHUNK_GRACE)
     }
@@ -260,7 +265,7 @@ impl BudgetShare {
         LargeResponse(state)
     }
 
-    /// Shrinks the share to `bytes` bytes, and releases the rest.
+    /// Shrinks the memory reservation to `bytes` bytes, and releases the rest.
     fn shrink(&mut self, bytes: usize) {
         self.counted.iter_mut().for_each(|counted| counted.resize(bytes));
         let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES));

@@ -37,7 +37,7 @@ pub(crate) fn take_chunk(bytes: &mut Bytes) -> Bytes {
     Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(max)))
 }
 
-/// Encodes a message, with gzip or without.
+/// Encodes a message with its gRPC prefix, and compresses it with gzip if `is_compressed` is set.
 pub(crate) fn encode(message: &impl Message, is_compressed: bool) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
     let mut plain = begin_grpc_message(bytes, bytes)?;

@@ -32,14 +32,16 @@ const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
 const FRAME_BYTES: usize = 16 << 10;
 /// The memory of a call besides its message, in bytes.
 const CALL_BYTES: usize = 4 << 10;
-/// A connection that holds at most this many bytes still gets memory when busier ones are refused.
+/// A connection whose requests hold at most this many bytes still gets memory when busier
+/// connections are refused.
 const CONNECTION_ALLOWANCE_BYTES: usize = 128 << 10;
 /// The maximum number of streamed range responses (lists) that a connection sends concurrently.
 const STREAMED_RANGES_MAX: usize = 64;
 /// The memory of a connection's buffers, in bytes.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
 
-/// How long a stream pauses, and how long a message may take to arrive while memory is short.
+/// How long a request stream may be paused to wait for memory, and how long a message may take to
+/// arrive while memory is short.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the flow-control window of a stream, in bytes. Under a memory limit it shrinks faster
@@ -65,7 +67,7 @@ pub(crate) struct RequestLimiter {
 pub(crate) struct RequestMemory {
     intake: Arc<RequestLimiter>,
     bytes: usize,
-    /// `Ok` is a share of the large-request budget; `Err` is spare memory of the pool.
+    /// `Ok` is a reservation from the budget for large requests; `Err` is spare memory of the pool.
     _memory: Result<OwnedSemaphorePermit, PoolReservation>,
 }
 
@@ -143,7 +145,8 @@ impl RequestLimiter {
         }
     }
 
-    /// Resolves to the error for a slow message, once memory is short. It checks every `PAUSE_MAX`.
+    /// Waits until memory is short, checking every `PAUSE_MAX`, and then returns the error for a
+    /// request message that is still arriving.
     pub(crate) async fn stalled(self: Arc<RequestLimiter>) -> Status {
         let pool = &self.pool;
         loop {

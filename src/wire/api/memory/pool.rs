@@ -38,7 +38,7 @@ pub(crate) enum MemoryUse {
     Calls,
     /// Connections, open streams and watchers.
     Lasting,
-    /// Responses and writes that have a share of the budget, and long lines of JSON.
+    /// Responses and writes with a reservation from the response budget, and long lines of JSON.
     Large,
 }
 
@@ -86,7 +86,8 @@ impl MemoryPool {
         self.used[purpose as usize].load(Relaxed)
     }
 
-    /// The memory, in bytes, that calls may use now.
+    /// Returns the memory, in bytes, that calls being read or served may use now
+    /// (`MemoryUse::Calls`).
     pub(crate) fn call_bytes_max(&self) -> usize {
         let others = self.used(MemoryUse::Lasting) + self.used(MemoryUse::Large);
         self.bytes().saturating_sub(others).clamp(self.guaranteed_bytes(), self.limit / 4)

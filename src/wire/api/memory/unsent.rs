@@ -32,12 +32,12 @@ const ALLOWANCE_BYTES: usize = 512 << 10;
 /// The unsent bytes that every connection may always have under a memory limit, where a thousand
 /// connections may stop reading.
 const LIMITED_ALLOWANCE_BYTES: usize = CHUNK_BYTES / 2;
-/// Beyond its own allowance, a connection's requests wait once its unsent bytes exceed a quarter of
-/// the remaining shared limit. So any number of clients that do not read leave memory for those
-/// that do.
+/// A connection's requests wait once its unsent bytes exceed both its allowance and the remaining
+/// shared limit divided by this number. So any number of clients that do not read leave memory for
+/// those that do.
 const REQUEST_LIMIT_DIVISOR: usize = 4;
-/// Open streams wait only at half of the remaining shared limit, so that requests do not delay
-/// them.
+/// A connection's open streams wait once its unsent bytes exceed the remaining shared limit divided
+/// by this number. Streams wait later than requests, so that requests do not delay them.
 const STREAM_LIMIT_DIVISOR: usize = 2;
 /// The limit on the unsent bytes of all connections together, excluding each connection's
 /// allowance.
@@ -100,9 +100,9 @@ impl UnsentBytes {
         })
     }
 
-    /// Waits until the client has read enough of the earlier responses. A call that then waits for
-    /// something else must call this again before it builds its response; otherwise thousands of
-    /// calls that waited together would build their responses at once.
+    /// Waits until the client has read enough of the earlier responses (backpressure). A caller
+    /// that awaits anything else afterwards must call this method again before it builds its
+    /// response; otherwise thousands of calls could build their responses at once.
     pub(crate) async fn await_room(&self) {
         if self.waiting.load(Ordering::Relaxed) > 0 || self.is_backed_up() {
             // Boxed, so that other calls do not carry its state.
@@ -123,7 +123,7 @@ impl UnsentBytes {
         }
     }
 
-    /// The counter of the connection on which a tonic request came.
+    /// Returns the unsent-bytes counter of the connection on which a tonic request arrived.
     pub(crate) fn of<T>(request: &tonic::Request<T>) -> Option<Arc<UnsentBytes>> {
         request.extensions().get().cloned()
     }
@@ -213,8 +213,8 @@ impl UnsentBytes {
     }
 }
 
-/// Waits until the client has read enough of the earlier responses. A response with a share
-/// of the budget does not wait here: other calls wait for that share.
+/// Waits until the client has read enough of the earlier responses, unless the call holds a memory
+/// reservation (`share`): other calls would then have to wait for that memory.
 pub(crate) async fn wait_unless_reserved(
     unsent: Option<&UnsentBytes>,
     share: &Option<BudgetShare>,
@@ -268,8 +268,8 @@ impl UnsentClaim {
         self.bytes == 0
     }
 
-    /// Splits off a claim of `bytes` bytes. If this claim has fewer, the difference is newly
-    /// counted.
+    /// Moves `bytes` unsent bytes from this guard into a new one. If this guard has fewer, the
+    /// difference is added to the connection's count.
     pub(crate) fn take(&mut self, bytes: usize) -> UnsentClaim {
         let missing = bytes.saturating_sub(self.bytes);
         self.unsent.add(missing);

@@ -67,15 +67,16 @@ impl MethodMetrics {
         self.open_seconds.is_some()
     }
 
-    /// Adds the time for which a call was open.
+    /// Records how long a call was open, if extensive metrics are enabled.
     pub(crate) fn observe_open_time(&self, duration: Duration) {
         if let Some(seconds) = &self.open_seconds {
             seconds.observe(duration.as_secs_f64());
         }
     }
 
-    /// Adds the duration of a call. As in etcd, a write is a success once it was applied,
-    /// even if its result is an error. Calls that are refused before that are not measured.
+    /// Records a call's duration in etcd's latency histograms. As in etcd, an applied write counts
+    /// as a success even if its result is an error. Invalid and unauthenticated calls are not
+    /// recorded.
     pub(crate) fn observe_latency(&self, duration: Duration, code: tonic::Code) {
         use tonic::Code::{
             Cancelled, DeadlineExceeded, Internal, InvalidArgument, Ok, Unauthenticated,

@@ -206,7 +206,8 @@ fn machine() -> Vec<MetricFamily> {
     families
 }
 
-/// The memory limit, and what counts against it besides `process_resident_memory_bytes`.
+/// Collects the metrics of the memory limit, the key index's memory, and the requests refused for
+/// lack of memory.
 fn memory(replica: &Replica) -> [MetricFamily; 3] {
     let (limit, index) = (kat_core::budget::limit().unwrap_or(0), replica.reader().index_bytes());
     [
@@ -216,8 +217,8 @@ fn memory(replica: &Replica) -> [MetricFamily; 3] {
     ]
 }
 
-/// Finds a number in the kernel's table of traffic, which has a line of names and a line of
-/// numbers.
+/// Returns the `IpExt` counter `name` from the text of `/proc/self/net/netstat`, which has a line
+/// of names and a line of numbers.
 fn octets_of(table: &str, name: &str) -> Option<u64> {
     let mut lines = table.lines().filter(|line| line.starts_with("IpExt:"));
     let (names, numbers) = (lines.next()?, lines.next()?);

@@ -10,8 +10,8 @@ const EXPORTED_PREFIXES_MAX: usize = 20;
 const PREFIX_CLOSED_METRIC: &str = "kat_prefix_closed";
 const CLOSED_HELP: &str = "Whether a prefix takes no new keys.";
 
-/// Collects the metrics of prefix sizes and quotas. Unless `may_name` is set, it hides the
-/// prefixes, and reports only whether any prefix refuses new keys.
+/// Collects the metrics of key prefix sizes and quotas. Unless `may_name` is set, the prefixes'
+/// names are hidden, and the only metric is whether any prefix refuses new keys.
 pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
     let quotas = reader.prefix_quotas();
     let mut families = Vec::new();

@@ -161,7 +161,8 @@ impl Metrics {
         }
     }
 
-    /// The counter for calls of clients with this version.
+    /// Returns the request counter for a streaming kind and a client library version. Too many or
+    /// too long versions count as `other`.
     pub(crate) fn client(&self, kind: Kind, version: &str) -> IntCounter {
         let kind = if kind == Kind::Unary { "unary" } else { "stream" };
         let mut versions = self.versions.lock();
@@ -194,7 +195,7 @@ impl Metrics {
     }
 }
 
-/// Counts defragmentations.
+/// The metrics of defragmentations: their duration, and whether one is running.
 pub(crate) struct Defragments {
     seconds: Histogram,
     running: IntGauge,

@@ -23,7 +23,8 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_client::KvClient;
 use kat_proto::etcdserverpb::lease_client::LeaseClient;
 
-/// How often a proxy renews its lease and reads the list. No lease is shorter than two seconds.
+/// How often a proxy renews its lease and rereads the list of registered proxies. No lease is
+/// shorter than two seconds.
 const REFRESH_EVERY: Duration = Duration::from_millis(700);
 /// How long a proxy that stops tries to remove its key, which otherwise expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,7 +120,8 @@ impl ProxyMemberList {
     }
 }
 
-/// Renews a lease, or grants another one if it has ended.
+/// Renews `lease`, or grants a new lease if there is none or it has expired. Returns the lease's
+/// ID.
 async fn renew_or_grant(
     leases: &mut LeaseClient<tonic::transport::Channel>,
     lease: Option<i64>,

@@ -29,12 +29,13 @@ use kat_proto::kat::log;
 /// The maximum password length for bcrypt, in bytes. bcrypt ignores the rest of a longer password.
 pub const PASSWORD_BYTES_MAX: usize = 72;
 
-/// The query that makes the raft leader raise the storage format, if all members know a newer one.
+/// The name of the peer query that makes the raft leader raise the cluster's storage format
+/// version, if all members support a newer one.
 pub const FORMAT_QUERY: &str = "format";
-/// The timeout of `FORMAT_QUERY`.
+/// How long to wait for the raft leader to answer the request to raise the storage format.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The length of the random prefix of a token.
+/// The number of random letters at the start of a simple auth token.
 const PREFIX_LETTERS: usize = 16;
 
 /// The service `Auth`.
@@ -52,7 +53,7 @@ fn connection<T>(request: &Request<T>) -> ConnectionNumber {
 type ServiceResult<T> = Result<Response<T>, Status>;
 
 impl AuthService {
-    /// The service of this member.
+    /// Creates the `Auth` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> AuthService {
         AuthService { member, turns: PasswordQueue::new(), known: Arc::new(PasswordCache::new()) }
     }
@@ -75,9 +76,9 @@ impl AuthService {
         }
     }
 
-    /// Asks the leader to raise the storage format now, if the result of a permission grant depends
-    /// on the format. Unasked, the leader raises it only seconds after a bootstrap, an upgrade or a
-    /// migration.
+    /// Asks the raft leader to raise the storage format version now, if the result of a permission
+    /// grant depends on that version. Otherwise the leader raises it only seconds after a
+    /// bootstrap, an upgrade or a migration.
     async fn prepare_grant(&self, grant: &pb::AuthRoleGrantPermissionRequest) {
         let Member { replica, peers, .. } = &*self.member;
         let reader = replica.reader();

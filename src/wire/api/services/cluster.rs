@@ -37,7 +37,7 @@ pub(crate) struct ClusterService {
 }
 
 impl ClusterService {
-    /// The service of this member.
+    /// Creates the `Cluster` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> ClusterService {
         ClusterService { member }
     }
@@ -130,7 +130,8 @@ impl ClusterService {
         }
     }
 
-    /// Refuses a learner that lags behind the raft leader, which is this member.
+    /// Refuses to promote the learner `id` if it has less than 90% of the leader's log. `matched`
+    /// has each member's raft match index, as this member, the leader, knows it.
     fn check_progress(&self, id: u64, matched: &[(MemberId, LogIndex)]) -> Result<(), Status> {
         let of = |id| matched.iter().find(|(member, _)| *member == MemberId(id));
         let (_, learner) = of(id).ok_or(status::MEMBER_NOT_FOUND)?;

@@ -33,7 +33,8 @@ const CLEAN_UP_ATTEMPTS_MAX: usize = 20;
 /// The delay after a failed attempt to delete the key.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// An open `Lock` or `Campaign` call. If it is dropped before it has won, a task cleans up its key.
+/// An open `Lock` or `Campaign` call. If it is dropped before it has acquired the lock or
+/// leadership, a task cleans up its key in the queue.
 pub(super) struct Contender {
     /// `None` after the call has won.
     state: Option<State>,
@@ -56,7 +57,8 @@ struct State {
     writing: Option<BoxFuture<'static, Result<(bool, Position), Status>>>,
     /// The position of the key after the call's last write.
     written: Position,
-    /// The revision of an abandoned write of another call; 0 if none is known.
+    /// The revision of another call's write to the key, if that call has failed; 0 if none is
+    /// known.
     inherited: i64,
     /// Whether a txn of the call has run, which shows that its client may write the key.
     is_permitted: bool,
@@ -65,8 +67,9 @@ struct State {
 }
 
 impl Contender {
-    /// Queues the key of a lease, and waits until the key is first. Returns `None` if the lease has
-    /// ended during the wait. If `value` is `None`, an existing key keeps its value.
+    /// Writes the lease's key into a lock or election queue, and waits until that key is the
+    /// oldest. Returns `None` if the lease has ended during the wait. If `value` is `None`, an
+    /// existing key keeps its value.
     pub(super) async fn contend(
         queue: LockQueue,
         lease: i64,
@@ -174,7 +177,8 @@ impl State {
         }
     }
 
-    /// Deletes the key unless another call may need it. Returns false if the queue has changed.
+    /// Deletes a failed call's key from the queue, unless another call may need it. Returns false
+    /// if the queue has changed meanwhile, so that the caller must retry.
     async fn try_delete(&mut self) -> Result<bool, Status> {
         let (queue, key, written) = (&self.queue, &self.key, &self.written);
         if let Some(created) = written.own.as_ref().filter(|kv| kv.version == 1)

@@ -25,7 +25,8 @@ pub(crate) fn respond<T>(chunks: Chunks) -> tonic::Response<PlaceholderStream<T>
     response
 }
 
-/// Whether tonic announces compressed responses to a request.
+/// Whether the response to this request is compressed, which the `grpc-accept-encoding` header
+/// decides.
 pub(crate) fn is_compressed<T>(request: &tonic::Request<T>) -> bool {
     request.metadata().contains_key("grpc-accept-encoding")
 }

@@ -73,8 +73,9 @@ fn refusal(room: usize) -> Status {
     ))
 }
 
-/// Returns the error for a write whose rows need more than `room` bytes. The suggested key count
-/// leaves a margin, because the available memory changes with the load.
+/// Counts a refusal, and returns the error for a write whose rows need more than `room` bytes of
+/// memory. The error suggests a number of keys per request, with a margin, because the available
+/// memory changes with the load.
 pub(crate) fn write_refusal(cost: Cost, room: usize) -> Status {
     count_refusal();
     let keys = (room - room / 8) / cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);

@@ -26,7 +26,7 @@ pub(crate) struct HealthService {
 }
 
 impl HealthService {
-    /// The service of this member.
+    /// Creates the `Health` service of a member.
     pub(crate) fn new(member: &Member) -> HealthService {
         let call = member.metrics.calls.get("/grpc.health.v1.Health/Watch");
         HealthService { call, replica: member.replica.clone() }

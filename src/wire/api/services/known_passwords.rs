@@ -34,7 +34,7 @@ impl PasswordCache {
         PasswordCache { key, users: Mutex::default() }
     }
 
-    /// The keyed hash of a password.
+    /// Returns the HMAC of a password together with the user's stored bcrypt hash.
     pub(crate) fn fingerprint(&self, password: &[u8], stored_hash: &[u8]) -> Fingerprint {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("any length will do");
         mac.update(&(stored_hash.len() as u64).to_be_bytes());

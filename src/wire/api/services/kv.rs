@@ -41,7 +41,7 @@ fn is_short(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bo
 }
 
 impl KvService {
-    /// The service of this member.
+    /// Creates the `KV` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> KvService {
         KvService { member }
     }

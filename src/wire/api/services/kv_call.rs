@@ -41,8 +41,8 @@ pub(crate) struct KvCall<'a> {
     pub(crate) held: Option<ResponseMemory>,
 }
 
-/// The memory of a response without a share of the budget and, for a streamed range, its permit
-/// under the connection's limit on such ranges.
+/// The memory guard of a response that has no reservation from the response budget. For a streamed
+/// range, the second field is its permit under the connection's limit on such ranges.
 pub(crate) type ResponseMemory = (RequestMemory, Option<OwnedSemaphorePermit>);
 
 impl<'a> KvCall<'a> {
@@ -142,7 +142,8 @@ impl<'a> KvCall<'a> {
     }
 }
 
-/// Whether a write reads so much that all other writers would have to wait for it.
+/// Whether a write visits at least `looks_max` rows, or returns so many bytes, that applying it
+/// would stall all other writes.
 fn delays_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> bool {
     writes && (cost.looks >= looks_max || cost.held_bytes >= TXN_FOUND_BYTES_MAX)
 }

@@ -119,7 +119,7 @@ impl Kv for KvService {
     }
 }
 
-/// An open RangeStream.
+/// The state of an open `RangeStream` call.
 struct StreamCall {
     member: Arc<Member>,
     caller: Caller,
@@ -129,9 +129,9 @@ struct StreamCall {
 }
 
 impl StreamCall {
-    /// Builds the next message once the connection has room for it; `None` at the end. Under a
-    /// memory limit the message also needs a share of the budget: any number of connections may
-    /// have room.
+    /// Builds the next `RangeStream` message once the client has read enough; `None` at the end.
+    /// Under a memory limit, the message also reserves memory from the response budget, because any
+    /// number of connections may be ready at once.
     async fn next(
         self: Arc<Self>,
         mut pieces: RangeStream,
@@ -170,7 +170,8 @@ fn encode_piece(
     encode(&pb::RangeStreamResponse { range_response: Some(piece) }, is_compressed)
 }
 
-/// Returns the chunks of a message, which keep its share of the budget until they are sent.
+/// Returns an encoded message as a stream of chunks, which holds the memory reservation `share`
+/// until they are sent.
 fn chunks_of(message: Bytes, share: Option<BudgetShare>) -> Chunks {
     match share {
         Some(share) => share.send(message).into_stream().boxed(),

@@ -70,8 +70,8 @@ pub(crate) async fn time_to_live(
     call_leader(member, here, there).await
 }
 
-/// Maps the outcome of a call to the local replica to `None` if the replica was not the leader
-/// throughout. Another member may lead now, or this one again.
+/// Maps the outcome of a call to the local replica to `None` if the replica was not the raft leader
+/// during the whole call. The caller then retries on the current leader.
 fn unless_follower<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> {
     match outcome {
         Err(Failure::Unavailable(Unavailable::NoLeader | Unavailable::LeaderChanged)) => Ok(None),

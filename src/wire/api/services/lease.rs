@@ -38,7 +38,7 @@ pub(crate) struct LeaseService {
 }
 
 impl LeaseService {
-    /// The service of this member.
+    /// Creates the `Lease` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> LeaseService {
         let call = member.metrics.calls.get("/etcdserverpb.Lease/LeaseKeepAlive");
         LeaseService { member, call }
@@ -212,8 +212,9 @@ async fn renew(
     Ok(response)
 }
 
-/// Renews a lease, and returns its TTL. This member may lag, so the leader repeats the permission
-/// check. Only a denial waits for this member to catch up: that wait could cost a client its lease.
+/// Renews a lease if the caller may write its keys, and returns its TTL in seconds. This member may
+/// lag, so the leader repeats the permission check. Only after a denial does this member catch up
+/// and check again, because that wait could cost a client its lease.
 async fn renew_if_permitted(
     member: &Member,
     credentials: &Credentials,

@@ -44,7 +44,7 @@ struct RowBatch<R> {
 }
 
 impl<R: Clone + Send + Sync + 'static> RowStream<R> {
-    /// Returns the encoded rows.
+    /// Converts the rows to a stream of encoded chunks, which are read from the store on demand.
     pub(crate) fn chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let first = RowBatch { sent: 0, rest: None, after: Some(self.rows.clone()) };
         stream::try_unfold((self, first), |(mut listing, piece)| async move {
@@ -69,9 +69,10 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
         }))
     }
 
-    /// Reads a new batch of rows, or rereads a reclaimed batch of which `again` bytes were sent. A
-    /// reread returns its next chunk at once, so that even the slowest client progresses; otherwise
-    /// the returned chunk may be empty.
+    /// Reads a batch of rows from the store, and returns a chunk to send and the batch's remainder.
+    /// `again` is set to reread a batch whose memory was reclaimed, and is the number of its bytes
+    /// already sent. A reread returns its next chunk at once, so that even the slowest client
+    /// progresses; otherwise the chunk may be empty.
     async fn read(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
         let sent = again.unwrap_or(0);
         let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));

@@ -24,7 +24,8 @@ use kat_core::replica::{Flow, Lane, Meter, Ticket};
 use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
 
-/// The time slice (turn) of a long read. A read runs this long before it needs its first turn.
+/// The length of a long read's time slice (turn). A read runs this long before it first has to wait
+/// for a slice.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Limits the long reads that hold a time slice to half of the cores, in the whole process.
@@ -37,7 +38,8 @@ static READ_THREAD_LANE: LazyLock<Lane> = LazyLock::new(|| {
     Lane::new(threads, threads.min(16))
 });
 
-/// Limits the reads that run without a turn: two for each core, because one may wait for the disk.
+/// Limits the reads that run without a time slice, in their first 10 ms or for one chunk: two for
+/// each core, because one may wait for the disk.
 static UNPACED_READ_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cores(), 2));
 
 fn cores() -> u32 {

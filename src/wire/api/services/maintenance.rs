@@ -44,7 +44,7 @@ pub(crate) struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// The service of this member.
+    /// Creates the `Maintenance` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
         let snapshot = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
         let [defragmentation, next_defragmentation] = [1, 1].map(Semaphore::new).map(Arc::new);
@@ -57,7 +57,8 @@ impl MaintenanceService {
         self.member.reader().cluster_version().unwrap_or_default()
     }
 
-    /// Checks that the cluster may be downgraded to this version, and returns it.
+    /// Checks that the cluster may be downgraded to `version`, and returns that version in
+    /// normalized form.
     async fn may_downgrade(&self, version: &str) -> Result<String, Status> {
         let wanted = Version::parse(version).ok_or(status::WRONG_DOWNGRADE_FORMAT)?;
         self.member.replica.linearize().await?;

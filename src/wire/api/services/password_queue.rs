@@ -51,7 +51,8 @@ struct UserQueue {
 struct HashPermit(Option<PasswordQueue>);
 
 impl PasswordQueue {
-    /// A queue with turns for half of the processors.
+    /// Creates a queue with a hashing permit for every second processor, up to
+    /// `CONCURRENT_HASHES_MAX`.
     pub(crate) fn new() -> PasswordQueue {
         let processors = available_parallelism().map_or(1, usize::from);
         PasswordQueue::of((processors / 2).clamp(1, CONCURRENT_HASHES_MAX))

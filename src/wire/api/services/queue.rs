@@ -40,7 +40,8 @@ pub(crate) struct LockQueue {
     prefix: Bytes,
 }
 
-/// The position of a key in its queue, at one revision. The keys have no values.
+/// The position of a caller's key in a lock or election queue, at one revision. The keys are read
+/// without their values.
 #[derive(Clone, Default)]
 pub(super) struct Position {
     /// The caller's own key, if it exists.
@@ -51,7 +52,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Reads the responses to [`LockQueue::locate`].
+    /// Builds the position from the response of a txn that ran the reads of [`LockQueue::locate`].
     fn of(txn: pb::TxnResponse) -> Position {
         let mut found = txn.responses.into_iter().filter_map(|op| match op.response {
             Some(Reply::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
@@ -69,7 +70,7 @@ impl Position {
 }
 
 impl LockQueue {
-    /// The queue with this name, for one caller.
+    /// Creates one caller's handle to the queue of the lock or election `name`.
     pub(crate) fn new(
         member: Arc<Member>,
         keys: Arc<KvService>,
@@ -104,8 +105,8 @@ impl LockQueue {
         [&self.prefix[..], own.as_bytes()].concat().into()
     }
 
-    /// Puts a key if its creation revision is `created`. Returns whether the key was written, and
-    /// its position in the queue.
+    /// Runs `put` if the key's creation revision is `created`, where 0 means that the key does not
+    /// exist. Returns whether the key was written, and its position in the queue.
     pub(super) async fn write(
         self,
         put: pb::PutRequest,
@@ -124,13 +125,14 @@ impl LockQueue {
         self.txn(Vec::new(), self.locate(key, SortOrder::Ascend, 0)).await.map(Position::of)
     }
 
-    /// The oldest key, and the revision at which it was read.
+    /// Reads the queue's oldest key, whose client holds the lock or is the election's leader.
     pub(crate) async fn first(&self) -> Result<pb::RangeResponse, Status> {
         Ok(self.keys.range(&mut self.call(), self.one_key(SortOrder::Ascend, 0)).await?.0)
     }
 
-    /// Waits until no key is older than the one with this creation revision. It also returns if
-    /// that key is gone when its predecessor leaves; `ahead` then means nothing.
+    /// Waits until the queue has no key older than `key`, whose creation revision is `created`, and
+    /// returns the key's position. Also returns if `key` is gone when its predecessor is deleted;
+    /// the position's `ahead` is then meaningless.
     pub(super) async fn wait_for_turn(
         &self,
         key: &Bytes,
@@ -234,7 +236,8 @@ impl LockQueue {
         vec![read(own), read(self.one_key(order, max_create_revision))]
     }
 
-    /// The request for the oldest or the newest key, up to a creation revision.
+    /// Builds the Range request for the queue's oldest (`Ascend`) or newest (`Descend`) key that
+    /// was created at or before `max_create_revision`; 0 means no bound.
     fn one_key(&self, order: SortOrder, max_create_revision: i64) -> pb::RangeRequest {
         pb::RangeRequest {
             key: self.prefix.clone(),
@@ -301,7 +304,7 @@ pub(crate) fn is_deletion(event: &Event) -> bool {
     event.r#type() == kat_proto::mvccpb::event::EventType::Delete
 }
 
-/// An operation of a txn.
+/// Wraps a request as an operation of a txn.
 fn op(request: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
@@ -324,8 +327,9 @@ pub(super) fn is_modified_at(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare { target: CompareTarget::Mod.into(), target_union, ..is_created_at(key, 0) }
 }
 
-/// Converts an error to what etcd's clients get. In etcd, these services are clients of the
-/// KV service, and pass its errors on as text, without their codes.
+/// Converts an error of the `Lock` or `Election` service to the code `Unknown`, except for
+/// cancellations and deadlines. etcd's services also pass KV errors on as text, without their
+/// codes.
 pub(crate) fn client_error(status: Status) -> Status {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => status,

@@ -26,8 +26,8 @@ pub(crate) struct QuorumCheck<'a> {
 }
 
 impl<'a> QuorumCheck<'a> {
-    /// A check for these members. The member that serves the request has a stable connection
-    /// to itself.
+    /// Creates the check for a member list. `connection` returns the state of the connection to a
+    /// member ID, and must return `Stable` for the local member.
     pub(crate) fn new(
         members: &'a [Member],
         connection: &'a dyn Fn(u64) -> Connection,

@@ -13,8 +13,8 @@ pub(crate) struct Ranges {
 }
 
 impl Ranges {
-    /// Adds a range by etcd's two fields. Without an end, it is one key. As in etcd, a
-    /// range whose end is one zero byte (all keys from `key` on) is not added, and neither
+    /// Adds the etcd range from `key` to `range_end`; an empty `range_end` means one key. As in
+    /// etcd, a range whose end is one zero byte (all keys from `key` on) is not added, and neither
     /// is one that ends before it begins.
     pub(crate) fn add(&mut self, key: &Bytes, range_end: &Bytes) {
         let end =

@@ -52,8 +52,8 @@ pub(crate) async fn require_password(member: &Member, password: String) -> Resul
     Err(Status::failed_precondition(refusal))
 }
 
-/// Returns the auth changes that give root a password. A rejected change may just have been
-/// unnecessary.
+/// Returns the auth changes that give root a password; if authentication is off (`is_on` is false),
+/// they also create root and enable it. The store may reject a change that is unnecessary.
 fn changes(is_on: bool, hashed_password: String) -> Vec<Change> {
     let name = || ROOT.to_owned();
     if is_on {

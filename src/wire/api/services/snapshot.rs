@@ -40,12 +40,14 @@ const SNAPSHOTS_MAX: usize = 8;
 
 /// How long a client may read nothing while other clients wait for a snapshot slot.
 const READ_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The average time that a client may take per chunk, which is 64 KiB per second.
+/// The average time that a client may take to read one snapshot chunk, which makes 64 KiB per
+/// second.
 const TIME_PER_CHUNK: Duration = Duration::from_millis(500);
 /// How often a waiting client checks for a snapshot whose client reads too slowly.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 
-/// The snapshots that are being sent.
+/// Sends snapshots to clients: limits how many run at once, and ends those whose clients read too
+/// slowly.
 pub(crate) struct Snapshots {
     room: FairSemaphore,
     running: Mutex<Vec<Weak<Mutex<ChunkQueue>>>>,
@@ -65,7 +67,7 @@ struct ChunkQueue {
 pub(crate) struct SnapshotChunks(Arc<Mutex<ChunkQueue>>);
 
 impl Snapshots {
-    /// No snapshots yet.
+    /// Creates the sender, with all snapshot slots free.
     pub(crate) fn new() -> Snapshots {
         Snapshots {
             room: FairSemaphore::new(budget::scaled(4 * SNAPSHOTS_MAX).clamp(2, SNAPSHOTS_MAX)),
@@ -73,8 +75,9 @@ impl Snapshots {
         }
     }
 
-    /// Waits for a free slot, and starts a snapshot. `version` is the storage version; the result
-    /// of `hold` is dropped when the snapshot ends.
+    /// Waits for a free slot, starts a snapshot, and returns its response stream. `version` is the
+    /// storage version for the responses. `hold` creates a guard, such as a timer, that is dropped
+    /// when the snapshot ends.
     pub(crate) async fn begin<H: Send + 'static>(
         &self,
         member: Arc<Member>,

@@ -17,8 +17,8 @@ const NESTED: u64 = 4;
 /// The depth of nested txns that are counted; the decoder refuses deeper ones.
 const DEPTH_MAX: usize = 100;
 
-/// The number of full-length lists that a txn may have in total, including its nested txns. etcd
-/// limits only each list, so it allows millions of operations in one request.
+/// A txn, including its nested txns, may have this many times the per-list limit of operations in
+/// total. etcd limits only each list, so it allows millions of operations in one request.
 const LISTS_MAX: usize = 128;
 
 /// The memory, in bytes, of a decoded operation and its response.

@@ -18,7 +18,7 @@ use kat_proto::etcdserverpb::request_op::Request as Op;
 
 type ValidationResult = Result<(), Refusal>;
 
-/// Checks a range, alone or in a txn.
+/// Validates the key and sort options of a Range request, alone or in a txn.
 pub(crate) fn range(request: &pb::RangeRequest) -> ValidationResult {
     has_key(&request.key)?;
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
@@ -26,7 +26,8 @@ pub(crate) fn range(request: &pb::RangeRequest) -> ValidationResult {
     if is_known { Ok(()) } else { Err(status::INVALID_SORT_OPTION) }
 }
 
-/// Checks a range whose response is a stream.
+/// Validates a `RangeStream` request, which allows no revision filters, and no explicit sort order
+/// except ascending by key.
 pub(crate) fn range_stream(request: &pb::RangeRequest) -> ValidationResult {
     range(request)?;
     let is_by_key =
@@ -45,7 +46,8 @@ pub(crate) fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// Checks a put, alone or in a txn.
+/// Validates a Put request, alone or in a txn: it needs a key, and must not set a value or lease
+/// that it asks to ignore.
 pub(crate) fn put(request: &pb::PutRequest) -> ValidationResult {
     has_key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
@@ -57,7 +59,7 @@ pub(crate) fn put(request: &pb::PutRequest) -> ValidationResult {
     Ok(())
 }
 
-/// Checks a deletion, alone or in a txn.
+/// Checks that a DeleteRange request, alone or in a txn, has a key.
 pub(crate) fn delete_range(request: &pb::DeleteRangeRequest) -> ValidationResult {
     has_key(&request.key)
 }

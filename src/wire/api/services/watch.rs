@@ -40,7 +40,7 @@ pub(crate) struct WatchService {
 }
 
 impl WatchService {
-    /// The service of this member.
+    /// Creates the `Watch` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> WatchService {
         let call = member.metrics.calls.get("/etcdserverpb.Watch/Watch");
         WatchService { member, call }

@@ -4,9 +4,8 @@
 //! stock etcd. A token has the auth revision at which it was issued; once users or roles have
 //! changed, it gives no access to keys.
 //!
-//! Tokens of this server also have a claim with a fingerprint of the password (its mark), which
-//! stock etcd ignores. If the password has changed, the token can no longer be used for
-//! administration.
+//! Tokens of this server also have a claim with a fingerprint of the password, which stock etcd
+//! ignores. If the password has changed, the token can no longer be used for administration.
 //!
 //! Verified tokens are cached, because verifying a signature is slow.
 
@@ -86,7 +85,8 @@ impl Jwt {
     /// contents of the key files, empty for a missing file. `ttl_nanos` is the tokens' lifetime.
     ///
     /// # Errors
-    /// The method is unknown, or the keys are missing, of another kind, or do not match.
+    /// Fails if the method is unknown, or if the keys are missing, of another kind, or do not
+    /// match.
     pub fn new(
         method: &str,
         public: &[u8],

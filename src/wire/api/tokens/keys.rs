@@ -39,7 +39,7 @@ pub(crate) enum SignError {
 type Sign = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, SignError> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// A signing method with its keys.
+/// Signs and verifies JWTs, with one signing method and its keys.
 pub(crate) struct Keys {
     sign: Sign,
     verify: Verify,
@@ -49,7 +49,8 @@ impl Keys {
     /// Reads the keys of a method from the content of their files.
     ///
     /// # Errors
-    /// The method is unknown, or the keys are missing, of another kind, or do not match.
+    /// Fails if the method is unknown, or if the keys are missing, of another kind, or do not
+    /// match.
     pub(crate) fn new(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, BadKeys> {
         match method {
             "RS256" => rsa(public, private, rs::<Sha256>, &padding::RSA_PKCS1_SHA256),
@@ -68,7 +69,7 @@ impl Keys {
         }
     }
 
-    /// Signs a text.
+    /// Returns the signature of `text`. Fails without a private key that fits the signing method.
     pub(crate) fn sign(&self, text: &[u8]) -> Result<Vec<u8>, SignError> {
         (self.sign)(text)
     }
@@ -93,8 +94,9 @@ fn unwrap_pem(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
     pem_blocks(file).into_iter().next().map(|block| block.der).ok_or_else(|| bad(words))
 }
 
-/// Reads a pair of keys, of which one may be missing. The public key follows from the
-/// private one. Without a private key, tokens can only be verified.
+/// Reads a public and a private PEM key file, of which one may be empty, and checks that the keys
+/// match. `half` derives the public key from the private key. Without a private key, tokens can
+/// only be verified.
 fn pair<Private, Public: PartialEq>(
     (public, private): (&[u8], &[u8]),
     read_public: impl FnOnce(&[u8]) -> Result<Public, BadKeys>,
@@ -166,7 +168,8 @@ fn rsa(
     })
 }
 
-/// Signs with ring. `None` if ring does not support the size or the exponent of the key.
+/// Returns a function that signs with the crate `ring`; `None` if `ring` does not support the RSA
+/// key's size or exponent.
 fn by_ring(key: &RsaPrivateKey, padding: &'static dyn RsaEncoding) -> Option<Sign> {
     let pair = RsaKeyPair::from_der(key.to_pkcs1_der().ok()?.as_bytes()).ok()?;
     Some(signing(Some(pair), move |pair, text| {
