@@ -25,7 +25,8 @@ impl From<DirectoryChanged> for io::Error {
     }
 }
 
-/// An open directory.
+/// An open directory descriptor, which keeps referring to the same directory even if its path is
+/// renamed or mounted over.
 #[derive(Debug)]
 pub struct Directory {
     /// The configured path, which is shown to the operator.
@@ -36,7 +37,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Opens the directory at `via`, and records `path` as the path to show and to check.
+    /// Opens a directory through the path `via`. `path` is its configured path, which messages show
+    /// and `check` verifies.
     pub(super) fn open(path: &Path, via: &Path) -> io::Result<Directory> {
         let descriptor = open(via)?;
         let stable = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
@@ -57,7 +59,8 @@ impl Directory {
         if has_changed { Err(DirectoryChanged(self.path.clone())) } else { Ok(()) }
     }
 
-    /// Recreates the directory if it was deleted. Fails if another program has created it first.
+    /// Recreates the directory at the path `via` if it was deleted. Fails if another program has
+    /// created it first.
     pub(super) fn recreate(&self, via: &Path) -> io::Result<()> {
         let mut descriptor = self.descriptor.write();
         if self.is_deleted(&descriptor) {

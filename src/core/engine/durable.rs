@@ -34,8 +34,9 @@ pub(super) struct SyncedEndFile {
     /// The synced position of a log in segments; `None` for a log on RocksDB.
     #[prost(message, optional, tag = "2")]
     pub(super) position: Option<SyncedPosition>,
-    /// Set by a clean shutdown: a checksum of RocksDB files that every later startup changes, in
-    /// any release. While the checksum matches, the log has no records after the recorded position.
+    /// Set by a clean shutdown: a checksum of RocksDB's `IDENTITY` and `CURRENT` files, which every
+    /// later startup changes, in any release. While the checksum matches, the log has no records
+    /// after the recorded position.
     #[prost(fixed32, optional, tag = "3")]
     pub(super) stopped: Option<u32>,
     /// Set by a clean shutdown of a log on RocksDB: the log's last key and its metadata rows.
@@ -43,12 +44,14 @@ pub(super) struct SyncedEndFile {
     pub(super) summary: Option<SyncedPosition>,
 }
 
-/// The synced end of a log in segments, with the data needed to skip damage before that point.
+/// The point up to which the raft log's segment files are synced, with the last key and the
+/// metadata rows, which a startup needs to skip damage before that point.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SyncedPosition {
     #[prost(uint64, tag = "1")]
     pub(super) segment: u64,
-    /// The salt of `segment`. If the file has a different salt, the log was recreated.
+    /// The random salt of the file `segment`. If the file has a different salt, the log was
+    /// recreated.
     #[prost(fixed32, tag = "2")]
     pub(super) salt: u32,
     /// The byte offset in the segment at which the last synced record ends.

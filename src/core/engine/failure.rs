@@ -18,8 +18,9 @@ thread_local! {
     static TOLERATES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The latest panics with a cause, the newest first. Their payload stays a `String`, which tokio
-/// and the hook of an embedding program can print.
+/// The latest panics with a cause, newest first, so that `Panic::of` can look up a cause by its
+/// message. The panic payload stays a `String`, which tokio and the hook of an embedding program
+/// can print.
 static RECENT_PANICS: Mutex<Vec<Panic>> = Mutex::new(Vec::new());
 /// The capacity of `RECENT_PANICS`. A further panic replaces the oldest.
 const RECENT_PANICS_MAX: usize = 64;
@@ -48,13 +49,14 @@ pub enum Cause {
     Unreadable(PathBuf),
     /// Any other error of the disk, such as a failed write. No data is lost.
     Disk,
-    /// A file of the store was deleted, and a copy of the store is saved.
+    /// A file of the store was deleted, and a rescue copy of the store was saved for the next
+    /// startup.
     FileLost,
-    /// A record of the log is damaged, and the store may hold its entries.
+    /// A record of the raft log is damaged. The store may already have applied its entries.
     RecordLost,
-    /// This follower lacks entries that it has acknowledged.
+    /// This follower's raft log lacks entries that it has acknowledged.
     EntriesLost,
-    /// This leader lacks entries that a follower has committed.
+    /// This leader's raft log lacks entries that a follower has committed.
     LeaderLostEntries,
     /// A failed assertion, or a member that is stuck.
     Other,
@@ -68,7 +70,8 @@ impl Cause {
 }
 
 impl Panic {
-    /// Converts the payload of any panic, in the panic hook or after the panic was caught.
+    /// Recovers the cause and message from the payload of any panic, in the panic hook or after the
+    /// panic was caught.
     pub fn of(payload: &(dyn Any + Send)) -> Panic {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
@@ -90,7 +93,7 @@ struct ToleratedPanic(Panic);
 /// Runs read-only work, and returns an engine failure as an error instead of stopping the member.
 ///
 /// # Errors
-/// The engine failure that ended the work.
+/// Returns the failure if an engine fails during `read`.
 pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
     let before = TOLERATES.replace(true);
     let done = catch_unwind(AssertUnwindSafe(read));
@@ -101,13 +104,14 @@ pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
     })
 }
 
-/// The first failure of an engine.
+/// The first disk failure of a storage engine, recorded when it panics.
 #[derive(Default)]
 pub(super) struct Failure(OnceLock<Panic>);
 
 impl Failure {
-    /// Panics: the contents of a failed disk are unknown, so the member must stop. The next start
-    /// replays the raft log.
+    /// Derives the cause from the disk error `why`, records it and panics. The contents of a failed
+    /// disk are unknown, so the member must stop; the next start replays the raft log. `is_damage`
+    /// means that the error reports corrupt data.
     pub(super) fn raise(&self, path: &Path, why: &dyn Display, is_damage: bool) -> ! {
         // If the directory was replaced, the error says nothing about this engine's own files.
         if let Err(changed) = pinned::check(path) {

@@ -29,43 +29,45 @@ pub fn room_to_keep(bytes: u64) -> u64 {
     bytes.saturating_mul(2).saturating_add(64 << 20)
 }
 
-/// Opens and removes the generations of a member's state engine. Each installed snapshot becomes a
-/// new generation, in its own engine.
+/// Opens and removes the generations of a member's store. A generation is a numbered storage engine
+/// in its own directory, and each installed snapshot becomes a new one.
 pub trait Generations: Send + Sync {
-    /// Opens a generation, and creates it if there is none.
+    /// Opens the engine of a store generation, and creates it if there is none.
     ///
     /// # Errors
-    /// [`Damage`], as for any engine.
+    /// Fails with [`Damage`] if the files are locked, corrupt or unreadable.
     fn open(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage>;
 
-    /// Opens an existing generation for reading, and changes no file.
+    /// Opens the engine of an existing store generation read-only, and changes no file.
     ///
     /// # Errors
-    /// [`Damage`], as for any engine.
+    /// Fails with [`Damage`] if the files are corrupt or unreadable.
     fn inspect(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         self.open(generation)
     }
 
-    /// Returns whether the generation exists.
+    /// Returns whether a store with this generation number exists.
     fn exists(&self, generation: u64) -> bool;
 
-    /// Returns the location of a generation, for messages to the operator.
+    /// Returns the location of a store generation, such as its directory, for messages to the
+    /// operator.
     fn place(&self, generation: u64) -> String;
 
-    /// Removes the files of all generations but this one. A generation that is still open stays
-    /// until a later call.
+    /// Removes the files of all store generations except `generation`. A generation that is still
+    /// open stays until a later call.
     fn retain(&self, generation: u64);
 
-    /// Removes the files of a generation that was never in use, unless it is still open.
+    /// Removes the files of a store generation that was never in use, unless it is still open.
     fn remove(&self, generation: u64);
 
-    /// Removes the unfinished files of a closed generation that has passed its checks.
+    /// Removes the files that an interrupted flush or compaction left in a closed store generation.
+    /// The generation must have passed its integrity checks.
     fn remove_unfinished(&self, _generation: u64) {}
 
-    /// Copies an open generation into a data directory called `name`, beside the generations.
+    /// Copies an open store generation into a data directory called `name`, beside the generations.
     ///
     /// # Errors
-    /// A file system error. An earlier copy is then left in place.
+    /// Fails on a file system error. An earlier copy is then left in place.
     fn keep_copy(&self, _generation: u64, _name: &str) -> io::Result<()> {
         Ok(())
     }
@@ -74,13 +76,14 @@ pub trait Generations: Send + Sync {
     /// complete before it can be read.
     ///
     /// # Errors
-    /// A file system error.
+    /// Fails on a file system error.
     fn scratch_file(&self) -> io::Result<File> {
         tempfile::tempfile()
     }
 }
 
-/// Generations on RocksDB: the directories `NAME`, `NAME.1`, `NAME.2` and so on.
+/// A member's successive stores on RocksDB, in the directories `NAME`, `NAME.1`, `NAME.2` and so
+/// on.
 pub struct RocksGenerations {
     parent: PathBuf,
     name: &'static str,
@@ -90,7 +93,7 @@ pub struct RocksGenerations {
 }
 
 impl RocksGenerations {
-    /// Manages the generations called `name` in the directory `parent`.
+    /// Creates a handle for the store directories `name`, `name.1` and so on, inside `parent`.
     pub fn new(parent: PathBuf, name: &'static str, options: Options) -> RocksGenerations {
         RocksGenerations { parent, name, options, opened: Mutex::default() }
     }
@@ -102,8 +105,8 @@ impl RocksGenerations {
         }
     }
 
-    /// Checks the open generations for deleted or truncated files. If a file is lost, saves a copy
-    /// of the rows for the next startup, and panics.
+    /// Checks the open stores for deleted or truncated files. If a file is lost, saves a rescue
+    /// copy of the rows for the next startup, and panics.
     #[doc(hidden)]
     pub fn guard(&self) {
         // Opening or removing a large store takes seconds, and the caller has other duties.
@@ -120,14 +123,15 @@ impl RocksGenerations {
         self.open(generation)
     }
 
-    /// Returns whether a generation is damaged or missing, and has a saved copy to replace it.
+    /// Returns whether a store generation is damaged or missing, and has a rescue copy (`saved.rs`)
+    /// to replace it.
     fn needs_rescue_copy(&self, generation: u64) -> bool {
         let directory = self.directory(generation);
         let verified = || Rocks::inspect(&directory, self.options)?.verify();
         saved::path(&directory).exists() && verified().is_err()
     }
 
-    /// Returns the generations that have a directory, in ascending order.
+    /// Returns the numbers of the store generations that have a directory, in ascending order.
     #[doc(hidden)]
     pub fn found(&self) -> Vec<u64> {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
@@ -224,24 +228,24 @@ impl Generations for RocksGenerations {
     }
 }
 
-/// Generations in memory, for tests and the simulator.
+/// A member's successive stores (generations) in memory, for tests and the simulator.
 pub struct MemoryGenerations {
     options: Options,
     engines: Mutex<BTreeMap<u64, Arc<Memory>>>,
 }
 
 impl MemoryGenerations {
-    /// Creates an empty set of generations.
+    /// Creates a set of in-memory stores that has no store yet.
     pub fn new(options: Options) -> MemoryGenerations {
         MemoryGenerations { options, engines: Mutex::default() }
     }
 
-    /// Simulates a power cut: every generation reverts to its last flush.
+    /// Simulates a power cut: every in-memory store reverts to its last flush.
     pub fn crash(&self) {
         self.engines.lock().values().for_each(|engine| engine.crash());
     }
 
-    /// Returns the number of generations.
+    /// Returns the number of store generations that were opened and not yet removed.
     pub fn count(&self) -> usize {
         self.engines.lock().len()
     }

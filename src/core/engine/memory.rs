@@ -13,7 +13,8 @@ use super::{Batch, Change, Engine, Family, Frozen, Options, Visit};
 
 type Rows = Vec<BTreeMap<Vec<u8>, Bytes>>;
 
-/// An engine in memory.
+/// A storage engine that keeps its rows in memory and can simulate a power cut, for tests and the
+/// simulator.
 pub struct Memory {
     wal: bool,
     inner: Mutex<Inner>,

@@ -17,7 +17,7 @@ use std::ops::Range;
 const RUN_TABLES_MIN: usize = 16;
 /// The maximum number of SST files in one merge. The flusher waits until they are deleted.
 const RUN_TABLES_MAX: usize = 2048;
-/// The maximum total size of the SST files in one run, in bytes.
+/// The maximum total size, in bytes, of a run: the adjacent SST files that one merge combines.
 const RUN_BYTES_MAX: u64 = 16 << 20;
 
 /// The most bytes that one merge may rewrite: the run, and the tables it overlaps on other levels.
@@ -37,8 +37,8 @@ pub(super) struct Table {
     pub(super) deletions: u64,
 }
 
-/// Returns the next run of tables to merge, if any, described as one `Table` with the run's key
-/// range. Its `bytes` are the total that the merge rewrites.
+/// Returns the next run of small, adjacent SST files to merge, if any. The run is described as one
+/// `Table` with the run's key range, whose `bytes` are the total that the merge rewrites.
 pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
     tables.sort_by(|a, b| {
         (&a.family, a.level, &a.first_key).cmp(&(&b.family, b.level, &b.first_key))
@@ -50,8 +50,8 @@ pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
     })
 }
 
-/// Finds the first run in `level` that is cheap enough to merge. `levels` are all levels of its
-/// column family.
+/// Finds the first run of adjacent SST files in `level` that is cheap enough to merge. `levels` are
+/// all levels of the same column family.
 fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
     let sizes: Vec<_> = level.iter().map(|table| table.bytes).collect();
     let mut from = 0;

@@ -71,7 +71,7 @@ pub enum SpanRoom {
     Bytes(u64),
     /// A RocksDB compaction is running. The call has already waited, and may be retried at once.
     Busy,
-    /// A snapshot, a scrub or a damaged table prevents freeing the space of the old rows.
+    /// A snapshot, a scrub or a damaged SST file prevents freeing the space of the old rows.
     Held,
 }
 
@@ -102,11 +102,11 @@ pub enum Damage {
     Io(String),
 }
 
-/// Damage that was skipped when an engine was inspected. The first column family (the raft entries)
-/// lacks its rows up to the damage; the other families are complete.
+/// Damage in the raft log that the read-only inspection at startup skipped. The first column family
+/// (the raft entries) lacks its rows up to the damage; the other families are complete.
 #[derive(Clone, Debug)]
 pub struct Gap {
-    /// The last key that the first family had, as a big-endian number; 0 if it had no rows.
+    /// The key of the last raft entry that the log had, as a big-endian number; 0 if it had none.
     pub(crate) last_key: u64,
     /// A description of the damage.
     pub(crate) damage: String,
@@ -184,7 +184,7 @@ pub trait Engine: Send + Sync {
     }
 
     /// Returns whether the disk is nearly full and has deleted rows that [`Engine::reclaim`] has
-    /// not yet tried to free. Reclaiming is impossible while the engine is frozen.
+    /// not yet tried to free. Reclaiming is impossible while a `Frozen` view is open.
     #[doc(hidden)]
     fn awaits_reclaim(&self, _live_bytes: u64) -> bool {
         false
@@ -241,7 +241,7 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// Returns the engine's first panic with its cause, if there was one.
+    /// Returns the first panic that a disk failure has caused in this engine, with its cause.
     #[doc(hidden)]
     fn panic(&self) -> Option<Panic> {
         None
@@ -250,7 +250,8 @@ pub trait Engine: Send + Sync {
     /// Reads all files from the disk and checks them, while reads and writes continue.
     ///
     /// # Errors
-    /// [`ScrubError`]. Damage causes no panic here.
+    /// Fails with [`ScrubError`] if a file is damaged or could not be read. Damage causes no panic
+    /// here.
     #[doc(hidden)]
     fn scrub(&self, _throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         Ok(())
@@ -262,17 +263,18 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// Returns the damage that the inspection skipped, while the engine is not yet resumed.
+    /// Returns the damage that was skipped when the engine was opened read-only. Returns `None` if
+    /// there was none, and after `resume`.
     fn gap(&self) -> Option<Gap> {
         None
     }
 
-    /// Makes an inspected engine writable, and writes `batch` like [`Engine::write_synced`]. A
-    /// [`Gap`] becomes permanent together with the batch, which must put no row of the first
-    /// family.
+    /// Makes an engine that was opened read-only writable, and writes `batch` like
+    /// [`Engine::write_synced`]. Skipped damage (a [`Gap`]) becomes permanent together with the
+    /// batch, which must put no raft entry (no row of the first column family).
     ///
     /// # Errors
-    /// An I/O or permission error.
+    /// Fails on an I/O or permission error.
     fn resume(&self, batch: Batch) -> Result<(), Damage> {
         self.write_synced(batch);
         Ok(())
@@ -283,8 +285,9 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// Moves the rows into files that earlier releases cannot read. Reads and writes continue
-    /// meanwhile. One thread at a time may call it.
+    /// Moves the rows into a newer file format, which earlier releases cannot read: the raft log
+    /// moves from RocksDB to segment files. Reads and writes continue meanwhile. One thread at a
+    /// time may call it.
     fn upgrade(&self) {}
 }
 

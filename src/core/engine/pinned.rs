@@ -24,7 +24,8 @@ static PINS: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
 /// Binds a path to the directory that it named when opened, until the last clone is dropped.
 pub type Pin = Arc<Directory>;
 
-/// A path that leads into the pinned directory for as long as this value lives.
+/// A path that goes through the descriptor of a pinned (held open) directory, so that a rename or a
+/// mount cannot redirect it. It is valid for as long as this value lives.
 pub struct PinnedPath {
     path: PathBuf,
     pin: Option<Pin>,
@@ -95,7 +96,8 @@ impl DirectoryIdentity {
     }
 }
 
-/// Pins an existing directory, or returns its current pin.
+/// Pins an existing directory: holds it open, so that this module's writes below `path` reach only
+/// that directory. Returns the current pin if there is one.
 pub fn pin(path: &Path) -> io::Result<Pin> {
     let via = inside(path)?;
     if let Some(pin) = find(path).filter(|pin| pin.path == path) {
@@ -113,7 +115,8 @@ pub fn check(path: &Path) -> Result<(), DirectoryChanged> {
     find(path).map_or(Ok(()), |pin| pin.check())
 }
 
-/// Returns the path to use for creating, renaming or removing `path` within its pinned parent.
+/// Returns the path to use for creating, renaming or removing `path`. Below a pinned directory, the
+/// result goes through that directory's descriptor.
 pub fn resolve(path: &Path) -> io::Result<PinnedPath> {
     check(path)?;
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return inside(path) };
@@ -122,7 +125,8 @@ pub fn resolve(path: &Path) -> io::Result<PinnedPath> {
     Ok(resolved)
 }
 
-/// Returns the path to use for working inside `directory`, through its pin if it has one.
+/// Returns the path to use for working inside `directory`. At or below a pinned directory, the
+/// result goes through the pinned directory's descriptor.
 pub fn inside(directory: &Path) -> io::Result<PinnedPath> {
     let Some(pin) = find(directory) else {
         return Ok(PinnedPath { path: directory.to_owned(), pin: None });
@@ -141,7 +145,7 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(&*inside(path)?)
 }
 
-/// Opens a file for writing, with further options.
+/// Opens a file for writing. `options` sets further flags, such as `create`.
 pub fn open(path: &Path, options: impl Fn(&mut OpenOptions) -> &OpenOptions) -> io::Result<File> {
     options(File::options().write(true)).open(&*resolve(path)?)
 }
@@ -156,17 +160,18 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     fs::rename(&*resolve(from.as_ref())?, &*resolve(to.as_ref())?)
 }
 
-/// Removes a file.
+/// Removes a file like `std::fs::remove_file`, but fails if its pinned directory was replaced.
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     fs::remove_file(&*resolve(path.as_ref())?)
 }
 
-/// Removes an empty directory.
+/// Removes an empty directory, but fails if a pinned directory at or above it was replaced.
 pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
     fs::remove_dir(&*resolve(path.as_ref())?)
 }
 
-/// Removes a directory with its contents.
+/// Removes a directory with its contents, but fails if a pinned directory at or above it was
+/// replaced.
 pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     fs::remove_dir_all(&*resolve(path.as_ref())?)
 }

@@ -52,7 +52,8 @@ pub fn engine_failure(why: &Damage) -> Report {
     }
 }
 
-/// The advice after a directory of a running member has changed.
+/// The advice to the operator after a directory of a running member was replaced, for example by a
+/// mount.
 pub const CHECK_MOUNT: &str = "nothing was written to the directory that has this path now. Check \
                                that it is the right one, and start the member again";
 

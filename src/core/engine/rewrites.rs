@@ -40,8 +40,8 @@ const LEVEL0_COMPACTION_TRIGGER: usize = 4;
 const LAST_LEVEL: i32 = 6;
 /// The most manual compactions between two flushes. Truncating the raft log waits for the flush.
 const STEPS_MAX: usize = 64;
-/// The longest wait for a rewrite's cleanup, in microseconds. The wait is limited because a long
-/// compaction may have begun after the rewrite.
+/// The longest wait for RocksDB to delete the input files of a manual compaction, in microseconds.
+/// The wait is limited because another, long compaction may have begun meanwhile.
 const CLEANUP_MICROS_MAX: u64 = 2_000_000;
 /// An upper bound on the size of one tombstone in an SST file, in bytes.
 const TOMBSTONE_BYTES_MAX: u64 = 32;
@@ -53,8 +53,8 @@ type Span<'a> = (&'a [u8], &'a [u8]);
 #[derive(Default)]
 pub(super) struct ManualCompactions {
     pub(super) compactions: CompactionMode,
-    /// The tables whose compaction did not fit on the disk. They are retried after all other
-    /// tables.
+    /// The SST files whose compaction did not fit on the disk. They are retried after all other
+    /// files.
     unfit: BTreeSet<Table>,
     headroom: Headroom,
 }
@@ -207,8 +207,9 @@ impl Rocks {
         }
     }
 
-    /// Finds a manual compaction that starts at `table` and fits in `room` bytes. Returns its key
-    /// range, and the bytes that it reads.
+    /// Finds a manual compaction that starts at `table` and whose output fits in `room` bytes.
+    /// Returns its key range, and the bytes that it reads. With `reclaims`, deleted rows are not
+    /// counted as output.
     fn find_span<'a>(
         &self,
         table: &'a Table,
@@ -255,7 +256,8 @@ impl Rocks {
         bytes
     }
 
-    /// Merges one run of small tables (`merge.rs`). Returns whether another run is ready to merge.
+    /// Merges one run of small, adjacent SST files (`merge.rs`). Returns whether another run is
+    /// ready to merge.
     pub(super) fn merge_run(&self) -> bool {
         let tables = self.tables();
         let before = tables.len();
@@ -310,7 +312,8 @@ impl Rocks {
         self.sum_property("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
     }
 
-    /// Returns whether a rewrite may delete its input tables: not during a scrub, nor after damage.
+    /// Returns whether a compaction may delete its input SST files: not during a scrub, nor after
+    /// damage.
     fn may_delete_tables(&self) -> bool {
         self.sum_property("rocksdb.is-file-deletions-enabled") > 0
             && !self.is_damaged.load(Ordering::Relaxed)

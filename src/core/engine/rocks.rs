@@ -43,7 +43,7 @@ const RANGE_DELETE_BYTES_MAX: u64 = 32 << 20;
 /// The wording, in errors, for a file that another program has deleted or emptied.
 const LOST_FILE_TEXT: &str = "missing or truncated";
 
-/// An engine on RocksDB.
+/// A storage engine on RocksDB. It holds the store, and the raft log until that moves to segments.
 pub struct Rocks {
     pub(super) db: DB,
     pub(super) options: Options,
@@ -51,7 +51,8 @@ pub struct Rocks {
     pub(super) directory: Directory,
     buffered: WriteOptions,
     synced: WriteOptions,
-    /// The sync mark for the next batch. With a write-ahead log, this lock also serializes writers.
+    /// The marker for the next batch, which records how far the write-ahead log is synced. With a
+    /// write-ahead log, this lock also serializes writers.
     mark: Mutex<SyncMark>,
     failure: Failure,
     misses: CacheMisses,
@@ -72,12 +73,14 @@ impl Rocks {
     /// Opens the engine in `path`, making it (with mode 0700) if there is none.
     ///
     /// # Errors
-    /// [`Damage`]. The only damage that opening repairs is a torn write from a power cut.
+    /// Fails with [`Damage`] if the files are locked, corrupt or unreadable. The only damage that
+    /// opening repairs is a torn write from a power cut.
     pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
         Rocks::open_locked(path, options, Some(lock(path)?))
     }
 
-    /// Opens the engine like `open`, in a directory that `lock` or else the caller has locked.
+    /// Opens the engine like `open`, in a directory that is already locked. `lock` is the lock for
+    /// the engine to hold, or `None` if the caller keeps it.
     pub(super) fn open_locked(
         path: &Path,
         options: Options,
@@ -103,8 +106,8 @@ impl Rocks {
         Ok(rocks)
     }
 
-    /// Deletes the tables that an interrupted flush or rewrite has left in a closed engine. RocksDB
-    /// deletes them only at the end of opening, but opening needs their space.
+    /// Deletes the SST files that an interrupted flush or compaction has left in a closed engine.
+    /// RocksDB deletes them only at the end of opening, but opening needs their space.
     pub(super) fn remove_unlisted(path: &Path, options: Options) -> Result<(), Damage> {
         let (_lock, rocks) = (lock(path)?, Rocks::inspect(path, options)?);
         let tables = rocks.db.live_files().map_err(|why| damage(&rocks.directory, &why))?;
@@ -140,7 +143,8 @@ impl Rocks {
         rocks.lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
     }
 
-    /// Reads all rows, and returns the damage at which any other read would panic.
+    /// Reads all rows to verify their checksums. Returns damage as an error, where any other read
+    /// would panic.
     pub(super) fn verify(&self) -> Result<(), Damage> {
         for family in self.all_families() {
             let mut rows = self.db.raw_iterator_cf_opt(family, scan_options(None));
@@ -153,7 +157,8 @@ impl Rocks {
         Ok(())
     }
 
-    /// Disables (`keeps`) or re-enables RocksDB's deletion of obsolete files. Calls come in pairs.
+    /// Disables RocksDB's deletion of obsolete files if `keeps` is true, and re-enables it
+    /// otherwise. Calls come in pairs.
     pub(super) fn keep_files(&self, keeps: bool) {
         let db = &self.db;
         self.unwrap_or_fail(if keeps {
@@ -199,7 +204,8 @@ impl Rocks {
         }
     }
 
-    /// Flushes the engine, and makes a copy of hard links in a new directory.
+    /// Flushes the engine, and creates a RocksDB checkpoint (a copy made of hard links) in the new
+    /// directory `path`.
     pub(super) fn checkpoint_to(&self, path: &Path) -> std::io::Result<()> {
         let linked = Checkpoint::new(&self.db).and_then(|it| it.create_checkpoint(path));
         linked.map_err(std::io::Error::other)

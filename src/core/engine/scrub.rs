@@ -9,8 +9,8 @@ use rustix::fs::{Advice, fadvise};
 
 use super::Damage;
 
-/// A callback that gets the bytes a scrub has just read, and returns whether the scrub may
-/// continue. It may block to limit the read rate.
+/// A callback that gets the number of bytes that a scrub has just read, and returns whether the
+/// scrub may continue. It may block to limit the read rate.
 pub type Throttle<'a> = dyn FnMut(u64) -> bool + 'a;
 
 /// The number of bytes that a scrub reads between two calls of a [`Throttle`].
@@ -21,8 +21,8 @@ pub(crate) const THROTTLE_STEP_BYTES: usize = 256 << 10;
 pub enum ScrubError {
     /// A file is corrupt. The string describes the damage.
     Damaged(String),
-    /// A segment of the raft log is corrupt. Discarding the entries up to the second field, a key
-    /// as a big-endian number, deletes all damaged segments.
+    /// A segment file of the raft log is corrupt. The fields are a description and a log index:
+    /// discarding the entries up to that index deletes all damaged segments.
     Segment(String, u64),
     /// The files were not read, for a reason that says nothing about their contents.
     Unread(String),

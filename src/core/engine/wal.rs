@@ -88,7 +88,7 @@ impl SyncMark {
         bytes
     }
 
-    /// Decodes the mark of a batch, if the batch has one.
+    /// Decodes the sync mark at the start of a RocksDB write batch, if the batch has one.
     fn of(batch: &[u8]) -> Option<SyncMark> {
         let rows = batch.get(BATCH_HEADER_BYTES..)?.strip_prefix(&MARK_TAG)?;
         let (key, rest) = rows.split_first_chunk()?;
@@ -106,10 +106,10 @@ struct BadRecord {
     is_torn: bool,
 }
 
-/// The state gathered from the valid records that were read so far.
+/// The state of a scan of RocksDB's write-ahead log, gathered from the valid records read so far.
 #[derive(Clone, Copy, Debug, Default)]
 struct ScanState {
-    /// The last sequence number.
+    /// The last RocksDB sequence number that was read.
     last: u64,
     /// The `SyncMark::key` of the last batch, or `None` if that batch has no mark.
     key: Option<u32>,
@@ -144,7 +144,7 @@ impl TornWrite {
 /// is damaged, all of it counts as torn.
 ///
 /// # Errors
-/// Synced data is damaged, or an I/O error occurs.
+/// Fails if synced data is damaged, or on an I/O error.
 pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Damage> {
     let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
     let manifest = match fs::read(folder.join(CURRENT)) {
@@ -167,7 +167,8 @@ pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Dama
     Ok(torn)
 }
 
-/// Finds the first bad record of the write-ahead log, synced or not.
+/// Finds the first invalid record of the write-ahead log, synced or not, and returns the log from
+/// there on as a `TornWrite`.
 pub(super) fn first_flaw(folder: &Path) -> Option<TornWrite> {
     let (logs, mut known) = (wal_files(folder).ok()?, ScanState::default());
     logs.iter().enumerate().find_map(|(number, path)| {
@@ -237,7 +238,8 @@ fn truncate_file(path: &Path, length: usize) -> Result<(), Damage> {
     outcome.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
-/// Reads the valid records of a file into `known`. Returns the first invalid record, if any.
+/// Scans the records of a log file, and updates `known` from the valid ones. Returns the first
+/// invalid record, if any. `has_marks` is true for a write-ahead log, and false for a MANIFEST.
 fn find_flaw(bytes: &[u8], known: &mut ScanState, has_marks: bool) -> Option<BadRecord> {
     let mut end = 0;
     loop {
@@ -308,7 +310,8 @@ fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
     }
 }
 
-/// Reads the fragment at offset `start`. `None` and the error mean the same as for `record`.
+/// Reads the fragment at offset `start`, or `None` at the end of the file. For an invalid fragment,
+/// the error is true if a power cut can have caused it.
 fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     let left = BLOCK_BYTES - start % BLOCK_BYTES;
     // No header spans two blocks.
@@ -354,8 +357,8 @@ fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
     false
 }
 
-/// Returns whether a record that starts after the first byte proves that the write following
-/// `known` was synced.
+/// Returns whether `bytes`, which begin at an invalid record, contain a later record that proves
+/// the invalid one was synced. `known` describes the valid records before it.
 fn proves_synced(bytes: &[u8], known: ScanState) -> bool {
     possible_records(bytes).any(|(fragment, head)| {
         let proves = known.key.is_none_or(|key| {
@@ -366,7 +369,8 @@ fn proves_synced(bytes: &[u8], known: ScanState) -> bool {
     })
 }
 
-/// Returns whether the MANIFEST records after the first byte come from more than one sync.
+/// Returns whether the MANIFEST records in `bytes`, after the invalid record at their start, come
+/// from more than one sync.
 fn spans_several_syncs(bytes: &[u8]) -> bool {
     let records = possible_records(bytes).filter(|(fragment, _)| has_valid_checksum(fragment));
     let numbers: BTreeSet<_> = records.map(|(_, head)| next_file_number(&head)).collect();

@@ -17,7 +17,8 @@ pub(super) const FREELIST: u16 = 0x10;
 /// Marks an element of a leaf whose value is a bucket.
 pub(super) const BUCKET: u32 = 0x01;
 
-/// The size of a page header: page ID, type, element count and number of overflow pages.
+/// The size of a bbolt page header, in bytes: page ID, type, element count and number of overflow
+/// pages.
 pub(super) const HEADER_BYTES: usize = 16;
 /// The size of the descriptor that a leaf or branch page has for each of its rows.
 pub(super) const ELEMENT_BYTES: usize = 16;

@@ -42,7 +42,7 @@ type ItemVisitor<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 /// error, possibly after some valid items.
 ///
 /// # Errors
-/// An error of `file` or of `take`, or a malformed file.
+/// Fails if `file` cannot be read or is malformed, or if `take` returns an error.
 pub fn read<R: Read + Seek>(
     mut file: R,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
@@ -233,8 +233,8 @@ struct Walk<'a, R> {
 }
 
 impl<R: Read + Seek> Walk<'_, R> {
-    /// Visits all rows of the tree at page `root`. Their keys must be above `last`, which is
-    /// updated.
+    /// Visits all rows of the tree at page `root`. `last` is the last key visited so far: each key
+    /// must be greater, and then replaces it.
     fn tree(&mut self, root: u64, last: &mut Vec<u8>) -> io::Result<()> {
         let bytes = self.pages(root)?;
         let page = Page::parse(root, &bytes)?;

@@ -24,11 +24,12 @@ const UNUSED_SHARE: usize = 8;
 /// The minimum number of children of a branch page. If they do not fit, the page overflows.
 const CHILDREN_MIN: usize = 2;
 
-/// Writes a bbolt file. `fill` is called twice, and must add the same rows both times. `begin` gets
-/// the file's size in bytes and creates the sink, which is returned.
+/// Writes a bbolt file. `fill` adds the buckets and rows; it is called twice, and must add the same
+/// rows both times. `begin` gets the file's size in bytes and creates the output, which is
+/// returned.
 ///
 /// # Errors
-/// An error of the sink or of `fill`.
+/// Fails if a write to the output fails, or if `fill` returns an error.
 pub fn write<W: Write>(
     fill: impl Fn(&mut Writer<'_>) -> io::Result<()>,
     begin: impl FnOnce(u64) -> W,
@@ -187,7 +188,7 @@ impl Writer<'_> {
     /// Writes a bucket, whose contents `fill` adds.
     ///
     /// # Errors
-    /// An error of the sink or of `fill`.
+    /// Fails if a write to the output fails, or if `fill` returns an error.
     pub fn bucket(
         &mut self,
         name: &[u8],
@@ -204,7 +205,7 @@ impl Writer<'_> {
     /// keys of the bucket.
     ///
     /// # Errors
-    /// An error of the sink.
+    /// Fails if a write to the output fails.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.add(0, key, value)
     }
@@ -226,7 +227,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes the first `count` rows of a level as a page, and adds the page to the parent level.
+    /// Writes the first `count` rows of a B+ tree level (0 is the leaves) as a page, and adds the
+    /// page to the parent level.
     fn close(&mut self, level: usize, count: usize) -> io::Result<()> {
         let node = &self.tree().levels[level];
         let first = node.data[..node.elements[0].key_bytes].to_vec();

@@ -16,7 +16,7 @@ use crate::engine::{Engine as _, Rocks, rocks_files};
 /// The result of checking the raft log's files for deletion or truncation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogFileState {
-    /// The files have all entries.
+    /// The raft log's files still hold all entries.
     Whole,
     /// The files have lost entries. The next startup needs a store that has applied those entries.
     LostEntries,
@@ -53,12 +53,14 @@ impl RaftLog {
         })
     }
 
-    /// Panics because of [`LogFileState::Broken`]. No write succeeds afterwards.
+    /// Panics as for a damaged file, with the reason `why` from [`LogFileState::Broken`]. No write
+    /// succeeds afterwards.
     pub fn fail(&self, why: &str) -> ! {
         self.failure.raise(&self.path, &why, true)
     }
 
-    /// Panics if one of the member's directories has changed. No write succeeds afterwards.
+    /// Panics if the path of one of the member's `directories` now names another directory. No
+    /// write to the log succeeds afterwards.
     pub fn require(&self, directories: &[Pin]) {
         if let Err(changed) = directories.iter().try_for_each(|directory| directory.check()) {
             self.failure.raise_as(Cause::DirectoryChanged.with(changed));

@@ -20,7 +20,8 @@ use crate::engine::{
     Visit, memory,
 };
 
-/// The name of a marker file that exists only while the segments are an unfinished copy.
+/// The name of a marker file that exists only while the raft log is being copied from RocksDB to
+/// segment files. Segments beside it are incomplete.
 pub(super) const COPYING_MARKER_FILE: &str = "segment.copying";
 
 /// The errors of a read from a segment that is damaged, deleted or truncated.
@@ -42,9 +43,10 @@ pub struct RaftLog {
     pub(super) writing: Mutex<Option<Vec<Batch>>>,
     /// The current storage. Write-locked only to replace it, and only after `writing` is locked.
     pub(super) backend: RwLock<Backend>,
-    /// Held while RocksDB is open beside the segments. Locked after `writing`.
+    /// Held while the stub database (the RocksDB that remains beside the segments) is open. Locked
+    /// after `writing`.
     pub(super) stub: Mutex<()>,
-    /// False while the log is only inspected, and so accepts no write.
+    /// False while the log is open read-only for the checks at startup, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
     pub(super) failure: Failure,
     /// The log's directory, which is locked for as long as the log is open.
@@ -54,7 +56,7 @@ pub struct RaftLog {
 pub(super) enum Backend {
     Rocks(Box<Rocks>),
     Segments(Box<Segments>),
-    /// Segments that were inspected read-only, and are not yet resumed.
+    /// Segment files that were read at startup, and are not yet writable.
     Found(Box<InspectedSegments>),
 }
 
@@ -122,7 +124,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Copies all rows into new segments, and starts to collect the batches that follow.
+    /// Copies all rows from RocksDB into new segment files. Batches that are written meanwhile are
+    /// collected for `switch_to_segments`.
     pub(super) fn copy_to_segments(&self, rocks: &Rocks) -> io::Result<Segments> {
         let frozen = {
             let mut writing = self.writing.lock();
@@ -146,8 +149,8 @@ impl RaftLog {
         written.and_then(|()| segments.write(&batch, true)).map(|()| segments)
     }
 
-    /// Appends the collected batches to the copy, and makes the copy the log. Blocks writes
-    /// meanwhile.
+    /// Appends the batches that were written during the copy to the new segments, and makes the
+    /// segments the log's backend. Blocks writes meanwhile.
     pub(super) fn switch_to_segments(
         &self,
         copy: io::Result<Segments>,

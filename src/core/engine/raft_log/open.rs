@@ -15,17 +15,18 @@ use crate::engine::segments::{self, InspectedSegments};
 use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks_files, wal};
 
 impl RaftLog {
-    /// Tells whether a directory has a log, or a part of one.
+    /// Returns whether a directory has a raft log, or a part of one.
     pub fn exists(path: &Path) -> bool {
         let has = |name| path.join(name).exists();
         has(rocks_files::CURRENT) || has(durable::DURABLE_FILE_NAME) || segments::exist(path)
     }
 
-    /// Opens the log in a directory, and creates it if there is none. A log with skipped damage (a
-    /// `Gap`) stays read-only until it is resumed.
+    /// Opens the raft log in a directory, and creates it if there is none. `store_row` is the key
+    /// of the metadata row that names the current store. A log with skipped damage (a `Gap`) stays
+    /// read-only until `resume` is called.
     ///
     /// # Errors
-    /// [`Damage`].
+    /// Fails with [`Damage`] if the files are locked, corrupt or unreadable.
     pub fn open(
         path: &Path,
         options: Options,
@@ -48,7 +49,8 @@ impl RaftLog {
     /// Opens an existing log for reading, and changes no file before [`Engine::resume`].
     ///
     /// # Errors
-    /// [`Damage`], also if the log ends before the point up to which it was synced.
+    /// Fails with [`Damage`] if the files are locked, corrupt or unreadable, or if the log ends
+    /// before the point up to which it was synced.
     pub fn inspect(
         path: &Path,
         options: Options,
@@ -76,9 +78,10 @@ impl RaftLog {
         Ok(RaftLog::new((path, lock), options, store_row, backend))
     }
 
-    /// Visits each run of valid records in a damaged log as an engine, which may lack the entries
-    /// before `from`. For a log on RocksDB, only the first run is read. Returns the index of the
-    /// last entry that the log is known to have had. Changes no file.
+    /// Reads what remains of a damaged raft log, and changes no file. `visit` gets each run of
+    /// consecutive valid records as a read-only engine, which may lack the entries before index
+    /// `from`. For a log on RocksDB, only the first run is read. Returns the index of the last
+    /// entry that the log is known to have had.
     pub fn visit_remains(
         path: &Path,
         options: Options,

@@ -45,7 +45,8 @@ pub(super) struct Preallocation {
 }
 
 impl Preallocation {
-    /// Returns the state of a file that an earlier process has allocated up to this length.
+    /// Returns the state for a segment file that an earlier process has preallocated to `length`
+    /// bytes.
     pub(super) fn resumed(length: usize) -> Preallocation {
         Preallocation { requested: length, allocated: length, ..Preallocation::default() }
     }
@@ -55,7 +56,8 @@ impl Preallocation {
         Preallocation { sync_bytes: self.sync_bytes, ..Preallocation::default() }
     }
 
-    /// Allocates space for a record from `start` to `end`, and for later ones up to `limit`.
+    /// Preallocates file space for a record from offset `start` to `end`, and for later records up
+    /// to offset `limit`.
     pub(super) fn allocate(&mut self, file: &File, (start, end): (usize, usize), limit: usize) {
         if end > self.requested && end < limit {
             // Leave most free space to the store, which needs it to compact away deleted rows.

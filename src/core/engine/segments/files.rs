@@ -115,7 +115,7 @@ impl Segments {
     /// Visits rows in ascending order. The scan ends early if entries are replaced meanwhile.
     ///
     /// # Errors
-    /// An I/O error, or `InvalidData` for a wrong checksum.
+    /// Fails on an I/O error, and with `InvalidData` if a checksum is wrong.
     pub(in crate::engine) fn scan(
         &self,
         family: Family,

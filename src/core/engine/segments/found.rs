@@ -32,16 +32,16 @@ pub(in crate::engine) struct InspectedSegments {
 enum State {
     /// All synced records are valid.
     Whole { last: SegmentSummary, bytes: Vec<u8>, unsealed: Vec<u64> },
-    /// Damage was skipped, in the segments up to `newest`.
+    /// Damage was skipped. `newest` is the number of the last segment.
     Damaged { newest: u64, gap: Gap },
 }
 
 impl InspectedSegments {
-    /// Reads the segments of a directory. They were synced at least up to `position`, and end there
-    /// if `is_final`.
+    /// Reads the segments of a directory, and changes no file. `position` is how far they are known
+    /// to be synced; `is_final` means that nothing was written after it.
     ///
     /// # Errors
-    /// Damage that hides the metadata rows or the end of the log, or an I/O error.
+    /// Fails on an I/O error, or if damage hides the metadata rows or the end of the log.
     pub(in crate::engine) fn read(
         directory: &Path,
         position: Option<&SyncedPosition>,

@@ -30,7 +30,7 @@ pub(super) struct OpenSegment {
 pub(super) enum SegmentFileState {
     /// The file exists under its name, with all of its records.
     Whole,
-    /// The file was deleted, and no copy can be written now.
+    /// The file was deleted while open, and could not be written again now.
     Unnamed,
     /// The file was truncated, and has lost records.
     Emptied,
@@ -50,7 +50,7 @@ impl OpenSegment {
     }
 
     /// Writes a new segment whose first record is `head`, under a temporary name until
-    /// [`OpenSegment::publish`].
+    /// [`OpenSegment::publish`]. `oldest` is the number of the oldest segment that is still needed.
     pub(super) fn begin(
         directory: &Path,
         (number, previous_end): (u64, usize),
@@ -176,8 +176,9 @@ impl OpenSegment {
         Ok(SegmentFileState::Whole)
     }
 
-    /// Returns whether the preamble and the last byte of the previous check are still in the file.
-    /// The length is not enough: a write after a truncation restores it, and leaves zeros.
+    /// Returns whether the file still has its preamble, and the record end marker that the previous
+    /// check saw last. The file's length is not enough: a write after a truncation restores the
+    /// length, and leaves zeros.
     fn has_checked_bytes(&self) -> io::Result<bool> {
         let (mut preamble, mut end) = ([0; PREAMBLE_BYTES], [0]);
         let read = self.file.read_exact_at(&mut preamble, 0);

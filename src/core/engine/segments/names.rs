@@ -8,7 +8,7 @@ use crate::engine::{Damage, pinned};
 
 /// The extension of a segment that is never written again.
 pub const SEALED: &str = "sealed";
-/// The extension of the last segment.
+/// The file extension of the last segment, which is still open for appending.
 pub(super) const OPEN_EXTENSION: &str = "log";
 /// The temporary file name of a new segment, until its first record is durable.
 pub(super) const TEMPORARY_NAME: &str = "segment.new";

@@ -53,7 +53,8 @@ impl Preamble {
         bytes
     }
 
-    /// Reads the preamble of a segment, which must have this number.
+    /// Decodes the preamble from a segment's bytes. Returns `None` if it is invalid, or names
+    /// another segment than `number`.
     pub(super) fn of(segment: &[u8], number: u64) -> Option<Preamble> {
         let bytes = segment.get(..PREAMBLE_BYTES)?;
         let preamble =
@@ -132,7 +133,7 @@ pub(super) fn length(batch: &Batch) -> usize {
     HEADER_BYTES + batch.len() * ROW_BYTES + batch.bytes() + RECORD_END.len()
 }
 
-/// Returns the marks of the record header at offset `start`, if a valid header is there.
+/// Returns the `SyncMarks` of the record header at offset `start`, if a valid header is there.
 pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<SyncMarks> {
     let header = segment.get(start..)?.get(..HEADER_BYTES)?;
     let is_valid = header.starts_with(TAG)
@@ -141,7 +142,8 @@ pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<SyncMa
 }
 
 impl<'a> Record<'a> {
-    /// Returns the record that [`encode`] has made of a batch.
+    /// Builds a record from a batch and from `encoded`, the header and row table that [`encode`]
+    /// returned for that batch.
     pub(super) fn of(
         encoded: &'a [u8],
         batch: &'a Batch,
@@ -151,10 +153,11 @@ impl<'a> Record<'a> {
         Record { marks, start, table: &encoded[HEADER_BYTES..], data: &batch.bytes }
     }
 
-    /// Reads and checks the record at a position.
+    /// Decodes the record at byte offset `start`, and verifies its checksums.
     ///
     /// # Errors
-    /// The byte range of the record's first part that is invalid or beyond the segment's end.
+    /// Fails with the byte range of the record's first part that is invalid or beyond the segment's
+    /// end.
     pub(super) fn decode(segment: &'a [u8], salt: u32, start: usize) -> Result<Self, Range<usize>> {
         let table_at = start + HEADER_BYTES;
         let marks = marks_at(segment, salt, start).ok_or(start..table_at)?;
@@ -182,7 +185,7 @@ impl<'a> Record<'a> {
         Ok(Record { marks, start, table, data: &segment[data_at..end_at] })
     }
 
-    /// Returns the position after the record.
+    /// Returns the byte offset in the segment at which the record ends.
     pub(super) fn end(&self) -> usize {
         self.start + HEADER_BYTES + self.table.len() + self.data.len() + RECORD_END.len()
     }

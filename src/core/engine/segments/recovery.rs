@@ -39,7 +39,7 @@ pub(super) struct RecoveredLog {
 #[derive(Debug)]
 pub(super) struct SegmentSummary {
     pub(super) preamble: Preamble,
-    /// The marks of the last valid record.
+    /// The synced offset and the oldest needed segment, as the last valid record stores them.
     pub(super) marks: SyncMarks,
     /// The byte offset at which the last valid record ends.
     pub(super) end: usize,
@@ -47,10 +47,11 @@ pub(super) struct SegmentSummary {
     pub(super) is_torn: bool,
 }
 
-/// Reads all segments that are needed, and changes nothing. They were synced up to `position`.
+/// Reads all segments that the raft log still needs, and changes nothing. `position` is how far
+/// they are known to be synced.
 ///
 /// # Errors
-/// A segment is missing or damaged, or an I/O error occurs.
+/// Fails if a segment is missing or damaged, or on an I/O error.
 pub(super) fn recover(
     directory: &Path,
     position: Option<&SyncedPosition>,
@@ -96,7 +97,7 @@ pub(super) fn recover(
 /// Visits the valid records of a segment.
 ///
 /// # Errors
-/// A description of the damage.
+/// Fails with a description if the segment is damaged. A torn write is not an error.
 pub(super) fn read(
     bytes: &[u8],
     number: u64,
@@ -106,7 +107,8 @@ pub(super) fn read(
     read_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
 }
 
-/// Visits records like [`read`], from offset `end`. `marks` belong to the record that ends there.
+/// Visits records like [`read`], from byte offset `end`. `marks` come from the header of the record
+/// that ends there, if any.
 pub(super) fn read_from(
     bytes: &[u8],
     preamble: Preamble,

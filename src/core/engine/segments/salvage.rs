@@ -30,7 +30,8 @@ pub(super) struct SalvagedLog {
 type VisitRecord<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
 
 /// Reads damaged segments, and skips the damage. Returns `None` if the damage hides the metadata
-/// rows or the last key. `is_final` means that nothing was written after `position`.
+/// rows or the last key. `position` is how far the log is known to be synced, and `is_final` means
+/// that nothing was written after it.
 pub(super) fn skip_damage(
     directory: &Path,
     position: Option<&SyncedPosition>,

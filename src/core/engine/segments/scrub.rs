@@ -10,8 +10,8 @@ use super::record::Preamble;
 use super::recovery;
 use crate::engine::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict};
 
-/// Checks that the records of a segment end at `end`, and returns its preamble. Only the last
-/// segment may have bytes after that.
+/// Reads a segment from disk, checks that its valid records end at byte offset `end`, and returns
+/// its preamble. Only the last segment may have bytes after that offset.
 pub(super) fn check(
     directory: &Path,
     (number, end): (u64, usize),
