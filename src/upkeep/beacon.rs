@@ -18,17 +18,19 @@ use crate::statefulset::StatefulSet;
 use crate::turns::State;
 use kat_core::replica::{Clock, Identity, Replica};
 
-/// How long the member that sends a store may send nothing before a timeout. Its disk may be slow.
+/// The idle timeout of a store transfer during a repair: how long the sending member may send
+/// nothing. It is long because the sender's disk may be slow.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long a repair may make no progress before it loses its turn to other members' repairs.
+/// How long a repair may make no progress before it stops blocking other members' repairs, which
+/// run one at a time.
 const STALLED_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The purpose label of the secret that authenticates a member when it fetches a store.
 pub(crate) const STORE_SECRET_PURPOSE: &str = "store";
 /// How many peer URLs of recent callers a member remembers while it is closed for a repair.
 const CALLERS_MAX: usize = 8;
 
-/// The repair and scaling state of one process, which its peer port serves even while the member is
-/// closed.
+/// The repair and scaling state that a process announces on its peer port, even while its member is
+/// closed (neither serving nor voting) for a repair.
 pub struct Beacon {
     pub(crate) clock: Arc<dyn Clock>,
     seed: String,
@@ -80,7 +82,8 @@ pub fn hash_of_secret(secret: &str) -> String {
 }
 
 impl Beacon {
-    /// Returns the beacon of a new process, with a random seed.
+    /// Creates the announced state of a new process. `seed` must be random: all secrets derive from
+    /// it.
     pub fn new(clock: Arc<dyn Clock>, seed: [u8; 16]) -> Beacon {
         Beacon {
             state: Mutex::new((State::default(), clock.now())),
@@ -103,7 +106,7 @@ impl Beacon {
     }
 
     /// Returns the repair state to announce. A repair without recent progress announces `Damaged`,
-    /// and so loses its turn.
+    /// so that it does not block other members' repairs.
     pub fn state(&self) -> State {
         match *self.state.lock() {
             (state, since)
@@ -130,7 +133,8 @@ impl Beacon {
         state == State::Fetching && 2 * SILENCE_MAX < self.clock.now() - since
     }
 
-    /// Returns the peer URLs of the members that called this member while it was closed.
+    /// Returns the peer URLs of the members that sent requests to this member while it was closed
+    /// for a repair.
     pub fn callers(&self) -> Vec<String> {
         self.callers.lock().clone()
     }
@@ -140,7 +144,8 @@ impl Beacon {
         self.state.lock().1 = self.clock.now();
     }
 
-    /// Remembers the peer URLs of a member that calls this member while it is closed.
+    /// Remembers the peer URLs of a member that sends a request to this member while it is closed
+    /// for a repair.
     pub fn on_caller(&self, urls: Vec<String>) {
         let mut callers = self.callers.lock();
         for url in urls.into_iter().filter(|url| !url.is_empty()).take(CALLERS_MAX) {

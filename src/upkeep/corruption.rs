@@ -37,7 +37,8 @@ pub struct CheckIntervals {
 /// Another member's ID and its HashKV response, which is `None` if the member did not answer.
 type Answer = (MemberId, Option<pb::HashKvResponse>);
 
-/// Compares stores periodically while this member leads.
+/// Runs the periodic corruption checks, which compare all members' HashKV, whenever this member is
+/// the raft leader.
 pub async fn run(
     host: &dyn Host,
     replica: &Replica,
@@ -65,7 +66,8 @@ pub async fn run(
     tokio::join!(stores, compactions);
 }
 
-/// Sleeps for periods of `every`, until one ends while this member is the leader.
+/// Sleeps for periods of `every`, until one ends while this member is the leader. `last` is the
+/// time at which the previous period ended, and is updated.
 async fn await_interval_as_leader(
     host: &dyn Host,
     replica: &Replica,
@@ -85,7 +87,8 @@ async fn await_interval_as_leader(
 /// members that do not answer are skipped: none answers if all start at the same time.
 ///
 /// # Errors
-/// Another member has the same compact revision, but a different checksum.
+/// Fails if another member has the same compact revision but a different checksum, or if this
+/// member's HashKV fails.
 pub async fn check_at_start(
     host: &dyn Host,
     replica: &Replica,

@@ -19,15 +19,16 @@ use kat_proto::report::Report;
 /// The name, help text and value of a Prometheus gauge.
 pub type Gauge = (&'static str, &'static str, i64);
 
-/// A directory of a member, or a side file: a small JSON file of upkeep state, which earlier
-/// releases ignore.
+/// Names one of a member's directories or side files. A side file is a small JSON file with repair
+/// or scrub state, which earlier releases ignore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberPath {
     /// The directory with the raft log and the stores.
     Member,
     /// The directory of the raft log.
     Log,
-    /// The directory of the store's first generation. Later generations add a suffix to its path.
+    /// The directory of the member's first store. A store that replaces it adds a generation number
+    /// to this path.
     Store,
     /// A file with a copy of the member list, for use when the store is unavailable.
     Peers,
@@ -50,19 +51,19 @@ pub enum MemberPath {
 /// The files that a repair replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Files {
-    /// One generation of the store.
+    /// The store directory with this generation number.
     Store(u64),
-    /// All generations of the store.
+    /// All store directories of the member.
     Stores,
     /// The raft log and all stores.
     Member,
 }
 
-/// The disk, clock and process of a member, as upkeep uses them. A method that is not `async` may
-/// block.
+/// The disk, clock and process of a member, as repairs, scrubs and scaling use them. A method that
+/// is not `async` may block.
 #[async_trait]
 pub trait Host: Send + Sync {
-    /// Returns the clock.
+    /// Returns the member's clock, which is simulated in the simulator.
     fn clock(&self) -> &dyn Clock;
     /// Tells whether the member will be started again after it has closed.
     fn can_restart(&self) -> bool;
@@ -80,7 +81,7 @@ pub trait Host: Send + Sync {
     fn path(&self, place: MemberPath) -> PathBuf;
     /// Returns whether a member's directory or side file exists.
     fn exists(&self, place: MemberPath) -> bool;
-    /// Reads a side file.
+    /// Reads a side file: one of the small JSON files with repair or scrub state.
     fn load(&self, file: MemberPath) -> io::Result<Vec<u8>>;
     /// Atomically replaces a side file, or removes it if `content` is `None`, and fsyncs.
     fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report>;
@@ -90,13 +91,14 @@ pub trait Host: Send + Sync {
     fn check_unchanged(&self) -> Result<(), Report>;
     /// Checks that the disk accepts a write, and that `files` can be moved.
     fn check_writable(&self, files: Files) -> Result<(), Report>;
-    /// Checks that a store of `bytes` would fit after deleting the `spare` files, and the files
-    /// that were kept for the operator.
+    /// Checks that a store of `bytes` would fit on the disk after deleting the `spare` files, and
+    /// the old files that were kept for the operator. Deletes nothing.
     fn check_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report>;
-    /// Frees space for a store of `bytes`, by deleting kept and `spare` files as far as needed.
+    /// Frees disk space for a store of `bytes`. Deletes, as far as needed, the old files that were
+    /// kept for the operator, and the `spare` files.
     fn make_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report>;
 
-    /// Opens the engines of the closed member read-only.
+    /// Opens the raft log and the stores of a member that is not running, read-only.
     fn inspect(&self) -> Result<Engines, Report>;
     /// Moves damaged files aside for the repair that started at Unix time `began`, and returns
     /// their new directory. Deletes them if the disk lacks space. Safe to repeat after a crash.
@@ -107,7 +109,7 @@ pub trait Host: Send + Sync {
     /// Atomically moves a removed member's directory and side files into [`MemberPath::Former`],
     /// and replaces any earlier contents.
     fn keep_removed_member(&self) -> Result<(), Report>;
-    /// Creates a learner with an empty log, atomically.
+    /// Atomically creates the files of a new learner with these IDs and an empty raft log.
     fn create(&self, identity: Identity) -> Result<(), Report>;
 }
 

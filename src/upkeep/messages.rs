@@ -11,9 +11,10 @@ use kat_proto::ids::ClusterId;
 pub enum Call {
     /// Requests the member's repair state, an [`Announcement`].
     State,
-    /// Requests the process's [`ClaimantInfo`], which only a closed member has.
+    /// Requests the process's [`ClaimantInfo`]. Only a process whose member is not open has one.
     Claimant,
-    /// Requests a replacement of the sender's member in this cluster. The response is a [`Reply`].
+    /// Requests a new member ID for the sender, which has lost its raft log, from the cluster with
+    /// this ID. The response is a [`Reply`].
     Claim(ClusterId, ClaimRequest),
 }
 
@@ -37,7 +38,7 @@ pub struct Announcement {
 /// The request with which a damaged member fetches the store of another member.
 #[derive(Serialize, Deserialize)]
 pub struct FetchRequest {
-    /// The member ID of the caller.
+    /// The ID of the damaged member that requests the store.
     pub member: u64,
     pub(crate) secret: String,
 }
@@ -94,7 +95,7 @@ pub enum Decision {
     NoMajority(String),
     /// The request is denied, and the operator has to act.
     Denied(String),
-    /// The member was removed, and has no successor that it could become.
+    /// The member was removed, and the cluster has no unused new ID for it.
     Removed,
     /// The member has reached the daily limit of replacements.
     Limit(String),

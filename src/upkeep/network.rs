@@ -44,14 +44,15 @@ pub enum QueryError {
 }
 
 /// A process's access to the other members' peer ports. Only [`Network::ask`] needs this process's
-/// member to be open.
+/// member to be running; the other methods also work during a repair.
 #[async_trait]
 pub trait Network: Send + Sync {
     /// Returns the state that this process announces on its peer port.
     fn beacon(&self) -> &Beacon;
     /// Tells whether raft has a connection to a member.
     fn is_connected(&self, member: MemberId) -> bool;
-    /// Identifies the process at a peer URL. The error is `ResourceBusy` if its member is not open.
+    /// Asks the process at a peer URL for its IDs and member list, with the timeout `limit`. Fails
+    /// with `ResourceBusy` if that process's member is not open.
     async fn identify(&self, url: &str, limit: Duration) -> io::Result<PeerIdentity>;
     /// Returns whether the process at a peer URL runs kat and has finished any migration, or `None`
     /// if that is unknown.
@@ -59,7 +60,8 @@ pub trait Network: Send + Sync {
     /// Sends a request to a peer URL. Returns the response body, or `None` if the peer lacks the
     /// route.
     async fn send(&self, url: &str, call: Call, limit: Duration) -> io::Result<Option<Vec<u8>>>;
-    /// Sends a query to a member, which first verifies the caller at the caller's peer URL.
+    /// Sends the query `name` to the member `to`, with the timeout `limit`. That member first
+    /// verifies the sender at the sender's peer URL.
     async fn ask(
         &self,
         to: MemberId,
@@ -74,7 +76,8 @@ pub trait Network: Send + Sync {
         member: &Member,
         revision: i64,
     ) -> Result<HashKvResponse, String>;
-    /// Imports the store of the member at a peer URL, and reports each chunk to the beacon.
+    /// Downloads the store of the member at a peer URL into a new engine, and reports each chunk to
+    /// the `Beacon` as progress.
     async fn fetch(
         &self,
         url: &str,

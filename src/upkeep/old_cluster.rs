@@ -34,10 +34,11 @@ use kat_core::replica::{History, Replica};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 
-/// The timeout for a caller to list its members. `URLS_MAX` is how many of its URLs are tried.
+/// The timeout for a member of the suspected old cluster to return its member list. `URLS_MAX` is
+/// how many of that member's URLs are tried.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const URLS_MAX: usize = 4;
-/// The most voters of the caller's cluster that are queried.
+/// The most voters of the suspected old cluster that are queried.
 const VOTERS_MAX: usize = 16;
 /// The age at which a new cluster with data counts as established, unless it restarts earlier.
 const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_secs(600);
@@ -92,8 +93,9 @@ pub(crate) fn is_new_cluster(replica: &Replica) -> bool {
         && reader.removed_members().is_empty()
 }
 
-/// Waits briefly for a call from an old cluster at a member's first start. `served` is how long the
-/// peer port has been up. Returns whether one has called: the member must then serve no client.
+/// Waits briefly, at a member's first start, for a request from a cluster to which the member
+/// belonged earlier. `served` is how long the peer port has been up. Returns whether such a request
+/// has arrived: the member must then serve no client.
 pub async fn is_called(network: &dyn Network, replica: &Replica, served: Duration) -> bool {
     if replica.reader().members().len() == 1 {
         network.clock().sleep(FIRST_START_WAIT.saturating_sub(served)).await;
@@ -103,7 +105,8 @@ pub async fn is_called(network: &dyn Network, replica: &Replica, served: Duratio
     network.beacon().old_cluster.borrow().is_some()
 }
 
-/// Waits until this member's old cluster has called, and returns that cluster.
+/// Waits until a cluster to which this member belonged earlier has contacted it, and returns that
+/// cluster.
 pub(crate) async fn await_old_cluster(network: &dyn Network) -> OldCluster {
     let mut found = network.beacon().old_cluster.subscribe();
     let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
@@ -176,7 +179,8 @@ async fn has_majority(
     true
 }
 
-/// Queries a caller at its peer URL. Returns its cluster and member list, if that has this member.
+/// Queries the sender `id` of a peer request at its peer URL. Returns the sender's cluster and
+/// member list, if that list has both the sender and this member.
 async fn query_caller(
     network: &dyn Network,
     replica: &Replica,

@@ -59,8 +59,8 @@ pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Opti
     claimants_at(network, urls).await.iter().find(|it| it.pod_urls == urls).map(|it| it.is_empty)
 }
 
-/// Checks that the leader, among `others`, could replace this member. The error is the reason why
-/// it never would.
+/// Checks that the raft leader, one of `others`, could replace this member under a new ID. Fails
+/// with the reason if the leader would never do so.
 pub(crate) fn check_replaceable(
     network: &dyn Network,
     replica: &Replica,
@@ -275,8 +275,8 @@ async fn change_members(
     changed.map(drop).map_err(|why| Decision::Wait(format!("the members were not changed: {why}")))
 }
 
-/// Checks that the cluster can send a store to the member `needy` now. A leader that must not send
-/// its own store transfers leadership to an intact voter.
+/// Checks that the cluster can send a store to the member `needy` now. If this member leads and its
+/// own store is suspect, it also transfers leadership to an intact voter.
 pub async fn check_stores(
     network: &dyn Network,
     replica: &Replica,

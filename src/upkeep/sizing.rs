@@ -73,7 +73,7 @@ impl View<'_> {
     /// Returns the next membership change, if one is due.
     ///
     /// # Errors
-    /// A removal or a promotion is due, but is not safe now.
+    /// Fails with a reason to wait if a removal or a promotion is due, but is not safe now.
     pub fn decide(&self) -> Result<Option<Change>, WaitReason> {
         if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
@@ -104,7 +104,8 @@ impl View<'_> {
     /// Checks that the pods within the replica count can form a quorum.
     ///
     /// # Errors
-    /// They cannot. The reason names the smallest replica count that suffices.
+    /// Fails if the replica count is too low for a quorum. The reason names the smallest count that
+    /// suffices.
     pub fn check_size(&self) -> Result<(), WaitReason> {
         let voters = self.voters().count();
         let mut pods: Vec<_> = self.voters().map(|it| self.set.pod_at(&it.peer_ur_ls)).collect();

@@ -63,7 +63,7 @@ pub struct StatefulSet {
 }
 
 impl WaitReason {
-    /// Returns a wait with this reason and advice.
+    /// Creates a reason for waiting, with `hint` as the advice for the operator.
     pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> WaitReason {
         WaitReason { reason: reason.into(), hint: hint.into() }
     }
@@ -88,7 +88,7 @@ impl StatefulSet {
     /// Describes the StatefulSet of the pod with this name and these peer URLs.
     ///
     /// # Errors
-    /// The pod name or a peer URL does not fit the StatefulSet's naming.
+    /// Fails if the pod name or a peer URL does not follow the StatefulSet's naming.
     pub fn new(
         name: &str,
         pod: &str,
@@ -139,7 +139,8 @@ impl StatefulSet {
     /// Checks that the member list has this pod at its own peer URL.
     ///
     /// # Errors
-    /// The cluster lists another URL. A rollout must then not go on to change the other pods.
+    /// Fails if the cluster lists this member under another URL. A rollout must then not go on to
+    /// change the other pods.
     pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), WaitReason> {
         let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
         let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
@@ -166,7 +167,7 @@ impl StatefulSet {
     /// Returns the number of pods that should be members: the replica count, capped at `PODS_MAX`.
     ///
     /// # Errors
-    /// Kubernetes' API does not return the replica count.
+    /// Fails if Kubernetes' API does not return the replica count.
     pub async fn size(&self) -> Result<usize, KubernetesError> {
         Ok(self.api.replicas().await?.min(PODS_MAX))
     }
@@ -174,7 +175,7 @@ impl StatefulSet {
     /// Returns the replica count, if it includes the ordinal `pod`.
     ///
     /// # Errors
-    /// The replica count excludes the pod, or is unknown.
+    /// Fails with a reason to wait if the replica count excludes the pod, or is unknown.
     pub async fn size_with(&self, pod: usize) -> Result<usize, WaitReason> {
         let size = self.size().await?;
         let hint = match pod < PODS_MAX {

@@ -33,7 +33,7 @@ pub(crate) struct PeerReport {
     pub(crate) members: Vec<pb::Member>,
     /// The size of the member's store in bytes, or 0 if it does not report that.
     pub(crate) store_bytes: u64,
-    /// The IDs of the members to which this member is connected, if it reports them.
+    /// The IDs of the members to which the answering member is connected, if it reports them.
     pub(crate) links: Option<Vec<u64>>,
 }
 
@@ -58,10 +58,12 @@ pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
     Announcement { links, ..network.beacon().announce(replica) }
 }
 
-/// Verifies a caller at its member's peer URLs, and returns the permit to send it the store.
+/// Authenticates a member that requests this member's store, by querying it at its peer `urls`.
+/// Returns the permit for the one store transfer that may run at a time.
 ///
 /// # Errors
-/// The store must not be sent.
+/// Fails if the requester is not that member, if this store is suspect, or if another transfer
+/// runs.
 pub async fn admit(
     network: &dyn Network,
     replica: &Replica,
@@ -130,7 +132,7 @@ async fn state_at(
     is_peer.then(|| PeerReport { peer, url: url.to_owned(), members, store_bytes, links })
 }
 
-/// Tells whether two histories are known, and differ.
+/// Returns whether the origins (`History`) of two clusters are both known, and differ.
 pub(crate) fn histories_conflict(own: Option<History>, theirs: Option<History>) -> bool {
     own.zip(theirs).is_some_and(|(own, theirs)| own.conflicts_with(theirs))
 }

@@ -114,11 +114,11 @@ impl Denial {
     }
 }
 
-/// Returns the next step of a replacement. The requesting process may crash after any step, and
-/// repeat its request.
+/// Returns the next step in replacing a member that has lost its raft log. The requesting process
+/// may crash after any step, and repeat its request.
 ///
 /// # Errors
-/// The member is not replaced, or not now.
+/// Fails with the reason if the member cannot be replaced, now or at all.
 pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     let old = find(claim, cluster)?;
     let id = MemberId(old.id);
@@ -152,7 +152,7 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
 /// lost one. The successor will get its store from the leader.
 ///
 /// # Errors
-/// The leader's store is suspect, or another member is repairing its own store.
+/// Fails if the leader's store is suspect, or if another member is repairing its own store.
 pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Result<(), Denial> {
     if is_suspect {
         let intact =
@@ -167,7 +167,8 @@ pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Re
 /// member list.
 ///
 /// # Errors
-/// A permanent denial: one for which `may_pass` is false.
+/// Fails if the member is unknown, or may not be replaced. The denial is permanent: `may_pass` is
+/// false for it.
 pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Denial> {
     if cluster.is_compatible {
         return Err(Denial::Migration);
@@ -207,7 +208,8 @@ pub fn is_to_vote(learner: MemberId, removed: &[MemberId]) -> bool {
     learner.0 & 1 == 1 && predecessor(learner, removed).is_some()
 }
 
-/// Tells whether a member is a successor that has not taken its predecessor's role yet.
+/// Returns whether a member is a learner that replaces a removed member, and has not taken over its
+/// role yet.
 pub fn is_joining(member: &Member, removed: &[MemberId]) -> bool {
     member.is_learner
         && predecessor(MemberId(member.id), removed).is_some()

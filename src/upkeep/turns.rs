@@ -25,11 +25,13 @@ pub enum State {
     Migrating,
     /// The member's store is damaged or disputed, but the member still votes.
     Damaged,
-    /// The member is damaged, still votes, and claims the turn to close for a repair.
+    /// The member is damaged and still votes, and announces that it will be the next to stop for a
+    /// repair.
     Leaving,
-    /// The member is closed for a repair, and waits.
+    /// The member neither serves nor votes, and waits for its repair.
     Waiting,
-    /// The member is closed for a repair, and claims or holds the turn to fetch a store.
+    /// The member neither serves nor votes, and is fetching a store or announces that it will be
+    /// the next to do so.
     Fetching,
 }
 
@@ -77,11 +79,11 @@ pub enum Obstacle {
     /// The others could not commit without this member.
     #[error("the cluster would have no quorum without this member")]
     Quorum,
-    /// The given member is being repaired, or claims the turn for a repair.
+    /// The given member is being repaired, or has announced that it will be repaired next.
     #[error("member {0} is repaired first")]
     Turn(MemberId),
-    /// The given member is closed for a repair. It may be waiting for this member to drop its
-    /// claim.
+    /// The given member has stopped serving and voting for a repair. It may be waiting for this
+    /// member to withdraw its own announcement of a repair.
     #[error("member {0} is repaired first")]
     Closed(MemberId),
     /// No member that answers can send a store that is recent enough for this member's log.
@@ -93,24 +95,24 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Tells whether waiting cannot help.
+    /// Returns whether the obstacle is permanent, so that waiting cannot help.
     pub fn is_final(self) -> bool {
         matches!(self, Obstacle::Alone | Obstacle::Migration | Obstacle::Older)
     }
 
-    /// Returns whether the member `own` keeps its claim on the turn while it waits: the lower ID
-    /// wins.
+    /// Returns whether the member `own` keeps announcing that it will be repaired next while it
+    /// waits. Of two members that announce this, the lower ID wins.
     pub fn keeps_claim(self, own: MemberId) -> bool {
         matches!(self, Obstacle::Turn(other) if own < other)
     }
 }
 
 impl View<'_> {
-    /// Decides whether a running member may close for a repair. The voters that stay must be a
-    /// quorum, have a leader, and have applied the entry `applied`.
+    /// Decides whether a running member may stop serving and voting for a repair. The voters that
+    /// stay must be a quorum, have a leader, and have applied the log index `applied`.
     ///
     /// # Errors
-    /// The member must go on voting.
+    /// Fails with the obstacle if the member has to keep voting for now.
     pub fn may_leave(&self, applied: LogIndex) -> Result<(), Obstacle> {
         self.check(&[State::Leaving, State::Fetching])?;
         if let Some(closed) = self.peers.iter().find(|peer| peer.state == State::Waiting) {
@@ -125,11 +127,11 @@ impl View<'_> {
         self.sources(applied).map(drop)
     }
 
-    /// Returns the members from which a closed member may fetch a store that holds the entry `cut`.
-    /// The raft leader is first, as for any snapshot.
+    /// Returns the members from which a damaged member may fetch a store, the raft leader first, as
+    /// for any snapshot. Each has applied at least the log index `cut`.
     ///
     /// # Errors
-    /// The member must not fetch one now.
+    /// Fails with the obstacle if no store may be fetched now.
     pub fn sources(&self, cut: LogIndex) -> Result<Vec<MemberId>, Obstacle> {
         self.check(&[State::Fetching])?;
         let fits = |peer: &&Peer| peer.state == State::Serving && cut <= peer.applied;

@@ -13,7 +13,8 @@ use kat_core::replica::Replica;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::{Kind, Report, quoted};
 
-/// Watches for calls of an old cluster, unless the operator has confirmed the new one.
+/// Starts to watch for peer requests from a cluster to which this member belonged earlier, unless
+/// the operator has confirmed the new cluster with `--force-new-cluster`.
 pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     let (host, setup) = (repairer.host(), repairer.setup());
     if !is_new_cluster(replica) || host.exists(MemberPath::Forced) {

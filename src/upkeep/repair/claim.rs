@@ -37,11 +37,12 @@ pub struct LostMember {
     pub waits: bool,
 }
 
-/// Requests that the raft leader replace a closed member, and records that the repair has begun.
-/// Returns the successor's cluster and member IDs.
+/// Requests a new member ID from the raft leader for a member that has lost its raft log, and
+/// records that the repair has begun. Returns the cluster ID and the new member ID.
 ///
 /// # Errors
-/// The member is not replaced.
+/// Fails if the cluster refuses the replacement or has no majority, if the daily limit is reached,
+/// or if the disk is unfit.
 pub async fn claim(
     repairer: &Repairer,
     network: &dyn Network,

@@ -28,8 +28,8 @@ pub struct Damage {
 pub(super) struct PendingRepair {
     #[serde(rename = "finding")]
     pub(super) damage: Damage,
-    /// The generation of the damaged store, once its repair has begun. From the repair's commit
-    /// point on, the raft log names another generation.
+    /// The generation (directory number) of the damaged store, once its repair has begun. From the
+    /// repair's commit point on, the raft log names another generation.
     pub(super) generation: Option<u64>,
 }
 
@@ -122,7 +122,8 @@ impl KnownPeers {
         others.flat_map(|it| it.peer_urls.clone()).collect()
     }
 
-    /// Tells whether the cluster could repair this member.
+    /// Returns whether the cluster could repair this member: it has another voter, and no migration
+    /// from etcd is unfinished.
     pub(super) fn can_repair(&self) -> bool {
         !self.is_compatible && self.voters().iter().any(|voter| voter.0 != self.member)
     }

@@ -17,7 +17,8 @@ use kat_core::replica::Replica;
 use kat_core::replica::repair::Fault;
 use kat_proto::report::{Kind, Report, quoted};
 
-/// The name of the query for checksums of a store's writes up to a revision.
+/// The name of the peer query for checksums of a store's writes up to a revision. A member sends it
+/// before it deletes its outdated store, to confirm that the peers have its writes.
 pub const WITNESS_QUERY: &str = "store-witness";
 /// The timeout for `WITNESS_QUERY`. It is long because the member walks its key index.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,8 +27,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long a member keeps serving after a failed repair, before it tries again.
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
 
-/// Waits until the member may close for a repair, and returns its damage. Returns `None` if a
-/// snapshot or a later scrub has cleared the damage.
+/// Waits until the running member may stop serving and voting for a repair, and returns its damage.
+/// Returns `None` if a snapshot or a later scrub has cleared the damage.
 pub(super) async fn await_turn(
     repairer: &Repairer,
     network: &dyn Network,
@@ -70,7 +71,8 @@ pub(super) async fn await_turn(
     None
 }
 
-/// Drops the claim on the turn to close: announces `state`, and deletes the pending damage record.
+/// Withdraws this member's announcement that it will be repaired next: announces `state` instead,
+/// and deletes the record of the pending repair.
 pub(super) async fn withdraw(repairer: &Repairer, network: &dyn Network, state: State) {
     network.beacon().set(state);
     let host = Arc::clone(repairer.host());

@@ -24,7 +24,8 @@ use kat_core::replica::{Identity, Replica};
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::{Kind, Report, damaged};
 
-/// Waits until a running member has to stop for a repair. The caller stops it, and calls [`open`].
+/// Waits until a running member has to stop for a repair, and returns the report with which it
+/// stops. The caller stops the member, and then calls [`open`].
 pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) -> Report {
     let leave = async {
         loop {
@@ -70,7 +71,8 @@ fn stopped_for_repair(damage: &str) -> Report {
 /// caller holds the directory's lock.
 ///
 /// # Errors
-/// An error of `open`. For damage that cannot be repaired, the error also says why not.
+/// Fails if `open` fails and no repair helps. For damage that cannot be repaired, the error also
+/// says why not.
 pub async fn open<M: AsRef<Replica> + Send + 'static>(
     repairer: &Repairer,
     network: &dyn Network,
@@ -150,8 +152,9 @@ async fn diagnose_open_failure(
     repairer.hindrance(fault).map_or(Ok(Some(Damage::new(fault, text))), Err)
 }
 
-/// Replaces a damaged store with a copy from another member. `damaged` is the store's generation,
-/// if an earlier run began the repair. With `waits`, the member waits and retries indefinitely.
+/// Replaces a damaged store with a copy from another member. `damaged` is the damaged store's
+/// generation (directory number), if an earlier run began the repair. With `waits`, the member
+/// waits and retries indefinitely.
 async fn rebuild(
     repairer: &Repairer,
     network: &dyn Network,

@@ -22,11 +22,12 @@ use kat_proto::report::{Kind, Report, damaged, quoted};
 pub const REPAIRS_MAX: usize = 2;
 /// How many past repairs are kept in the repair history file.
 const HISTORY_RECORDS_MAX: usize = 16;
-/// The interval at which a waiting member polls the other members.
+/// The interval at which a member that waits for its repair polls the other members.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a closed member waits for a majority and an intact store before it refuses to start.
+/// How long a member that needs a repair at startup waits for a majority and an intact store,
+/// before it refuses to start.
 pub(super) const MAJORITY_WAIT_MAX: Duration = Duration::from_secs(20);
-/// How often [`Waiter::Member`] logs an unchanged reason.
+/// How often a member without a raft log ([`Waiter::Member`]) logs an unchanged reason for waiting.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The repair state of one member, from startup to shutdown. Clones share the state.
@@ -46,7 +47,8 @@ pub(super) struct Inner {
     is_removed: AtomicBool,
     /// Set while the member is being opened. An engine panic is then returned as an error.
     is_opening: AtomicBool,
-    /// Set once the member is closed for a repair, with its ids if it knows them.
+    /// Set once the member is closed (neither serving nor voting) for a repair. The inner value is
+    /// its cluster and member IDs, if it knows them.
     closed: watch::Sender<Option<Option<Identity>>>,
 }
 
@@ -209,11 +211,11 @@ impl Repairer {
         self.0.found.borrow().as_ref().is_some_and(|damage| damage.is_stale)
     }
 
-    /// Runs blocking work on the files of the closed member. If the member is repairable, an engine
-    /// panic caused by damage is returned as an error.
+    /// Runs blocking work on the files of a member that is not running. If the member is
+    /// repairable, an engine panic caused by damage is returned as an error.
     ///
     /// # Errors
-    /// An error of `work`, or its panic.
+    /// Fails if `work` returns an error or panics.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Report> + Send + 'static,
@@ -250,8 +252,8 @@ impl Repairer {
         self.is_possible(fault) && is_counted() && self.write_pending(damage, None).is_ok()
     }
 
-    /// Returns whether a panic means data loss in the store or in the log. A failed write loses
-    /// none.
+    /// Returns the part, the store or the raft log, whose data loss caused a panic. Returns `None`
+    /// for a panic that lost no data, such as a failed write.
     fn fault_of(&self, panic: &Panic) -> Option<Fault> {
         let place = match &panic.cause {
             Cause::EntriesLost => return Some(Fault::Log),
@@ -265,7 +267,8 @@ impl Repairer {
             .map(|it| it.1)
     }
 
-    /// Records damage for the next start.
+    /// Saves the damage to disk, for the next startup to repair. `generation` is the damaged
+    /// store's directory number, once its repair has begun.
     pub(super) fn write_pending(
         &self,
         damage: Damage,
@@ -274,7 +277,8 @@ impl Repairer {
         self.host().write(MemberPath::Pending, &PendingRepair { damage, generation })
     }
 
-    /// Announces that the member is closed for a repair. Only the first call has an effect.
+    /// Announces that the member is closed (neither serving nor voting) for a repair. Only the
+    /// first call has an effect.
     pub fn close(&self, network: &dyn Network, identity: Option<Identity>) {
         if self.closed_as().is_none() {
             network.beacon().set(State::Waiting);
@@ -282,8 +286,8 @@ impl Repairer {
         }
     }
 
-    /// Returns the result of [`Repairer::closed`] without waiting, or `None` if the member is not
-    /// closed.
+    /// Returns `None` unless the member is closed for a repair. The inner value is its cluster and
+    /// member IDs, if it knows them. [`Repairer::closed`] is the waiting form.
     pub fn closed_as(&self) -> Option<Option<Identity>> {
         *self.0.closed.borrow()
     }
@@ -328,7 +332,8 @@ impl Repairer {
         self.0.wait.lock().clone().map(|(reason, hint, _)| (reason, hint))
     }
 
-    /// Refuses a third repair in a day.
+    /// Fails if the member has already had `REPAIRS_MAX` repairs in the last 24 hours. The
+    /// replacement of an intact but outdated store is exempt.
     pub(crate) fn check_limit(&self, damage: &Damage) -> Result<(), Report> {
         let count = self.recent().len();
         if count < REPAIRS_MAX || damage.is_stale {
@@ -408,7 +413,8 @@ impl Repairer {
         self.host().create(successor)
     }
 
-    /// Records that the member has intact files again.
+    /// Marks the running repair as finished in the repair history, and deletes the record of the
+    /// pending repair.
     pub fn finish(&self) -> Result<(), Report> {
         let finished = self.finish_entry()?;
         self.host().save(MemberPath::Pending, None)?;
@@ -450,7 +456,8 @@ impl Repairer {
         Ok(())
     }
 
-    /// Returns the metrics of a running or a closed member.
+    /// Returns the Prometheus gauges for repairs. `is_closed` means that the member is closed for a
+    /// repair.
     pub fn gauges(&self, is_closed: bool) -> Vec<Gauge> {
         let is_active = is_closed || self.0.found.borrow().is_some();
         let last = self.0.entries.lock().iter().filter_map(|entry| entry.ended).max();

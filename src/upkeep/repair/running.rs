@@ -26,8 +26,9 @@ const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The timeout for one attempt of a learner to promote itself.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Announces that the member is open. Call this before the member serves its peers, and after it
-/// has loaded its last scrub outcome, because a failed repair adds its damage to the findings.
+/// Announces to the peers that the member is running. Call this before the member serves its peers,
+/// and after it has loaded its last scrub outcome, because the damage of a failed repair is added
+/// to the known damage here.
 pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     network.beacon().set(State::Serving);
     called::watch(repairer, network, replica);
@@ -125,7 +126,8 @@ async fn promote(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     }
 }
 
-/// Makes one attempt to promote this learner. A running, caught-up voter never costs the quorum.
+/// Makes one attempt to promote this learner to a voter. A running, caught-up voter never costs the
+/// quorum.
 async fn try_promote(clock: &dyn Clock, replica: &Replica, own: MemberId) {
     let request = Request::MemberPromote(MemberPromote { member: own.0 });
     if replica.linearize().await.is_ok()

@@ -17,13 +17,14 @@ use kat_core::replica::repair::{FetchedStore, IntactLog};
 
 /// The timeout for a peer to report its cluster ID, when looking for members of another cluster.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of failed store transfers after which the member refuses to start.
+/// The number of failed store transfers after which the member refuses to start, unless it retries
+/// indefinitely.
 const FAILURES_MAX: usize = 6;
 /// The backoff after the first failed transfer. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The members from which a closed member may fetch a store.
+/// Chooses a healthy member, and fetches its store for a member that is being repaired.
 pub(super) struct StoreSources<'a> {
     repairer: &'a Repairer,
     network: &'a dyn Network,
@@ -32,7 +33,8 @@ pub(super) struct StoreSources<'a> {
     waits: bool,
     /// The newest known member list.
     known: Option<KnownPeers>,
-    /// The members that could send a store when this member last got the turn, the best first.
+    /// The members that could send a store when this member was last cleared to fetch one, the best
+    /// first.
     found: Vec<PeerReport>,
 }
 
@@ -47,7 +49,7 @@ impl<'a> StoreSources<'a> {
         StoreSources { repairer, network, log, waits, known, found: Vec::new() }
     }
 
-    /// Waits until it is this member's turn to repair, and another member can send its store.
+    /// Waits until no other member's repair goes first, and another member can send its store.
     pub(super) async fn await_turn(&mut self) -> Result<(), RepairError> {
         let (beacon, own) = (self.network.beacon(), self.log.identity.member);
         let clock = self.network.clock();
@@ -152,8 +154,8 @@ impl<'a> StoreSources<'a> {
         })
     }
 
-    /// Fetches a store into the next generation, with retries. The member must hold the repair
-    /// turn.
+    /// Fetches another member's store into a new store directory, with retries. `await_turn` must
+    /// have succeeded first.
     pub(super) async fn fetch(&mut self, engines: &Engines) -> Result<FetchedStore, RepairError> {
         let (mut failures, mut pause) = (0, PAUSE_MIN);
         loop {

@@ -21,7 +21,8 @@ use kat_proto::report::{Kind, Report};
 /// member.
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The contents of [`MemberPath::Removed`]. Every later release must read them.
+/// The IDs of a pod's removed member, as saved in the file [`MemberPath::Removed`]. Every later
+/// release must be able to read them.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RemovalRecord {
     pub(super) cluster: u64,
@@ -35,8 +36,8 @@ pub fn on_removed(repairer: &Repairer, Identity { cluster, member }: Identity) -
     repairer.host().write(MemberPath::Removed, &removed).err().unwrap_or_else(removed_report)
 }
 
-/// Calls `on_removed` if a repair was declined because the member was removed. Otherwise returns
-/// `refusal`.
+/// Returns the report for a pod whose member could not start. If its repair was declined because
+/// the member was removed, records that with `on_removed`. Otherwise returns `refusal` unchanged.
 pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
     let removed = repairer.recorded().filter(|_| repairer.is_removed());
     removed.map_or(refusal, |(identity, _)| on_removed(repairer, identity))
@@ -47,9 +48,9 @@ pub(super) fn removed_report() -> Report {
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
 
-/// Returns whether a raft leader, among the pods below `size` or at `urls`, has applied this
-/// member's removal. The member's own store is no evidence: until then, the others may need its
-/// vote.
+/// Returns whether a raft leader has applied this member's removal. The pods with ordinals below
+/// `size` and the members at `urls` are queried. The member's own store is no evidence: until a
+/// leader has applied the removal, the others may need this member's vote.
 pub async fn is_removed(
     set: &StatefulSet,
     network: &dyn Network,

@@ -60,7 +60,7 @@ pub async fn run(
 /// check later.
 ///
 /// # Errors
-/// The other pods have a cluster that this volume does not know.
+/// Fails if the other pods run a cluster whose majority this volume has never known.
 pub async fn check_start(
     set: &StatefulSet,
     network: &dyn Network,

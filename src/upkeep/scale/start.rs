@@ -39,7 +39,7 @@ pub enum StartMode {
 /// Waits until a pod without data may bootstrap or join, and returns which.
 ///
 /// # Errors
-/// The pod's disk cannot hold a member, or a member's files have appeared on it.
+/// Fails if the pod's disk cannot hold a member, or if a member's files have appeared on it.
 pub async fn begin(
     set: &StatefulSet,
     repairer: &Repairer,
@@ -72,7 +72,7 @@ pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: WaitReason) {
 /// of the voters must be kat pods that are also waiting.
 ///
 /// # Errors
-/// Too few voters answer.
+/// Fails with a reason to wait if too few voters answer.
 pub async fn check_takeover(
     set: &StatefulSet,
     network: &dyn Network,
@@ -101,7 +101,8 @@ async fn find_cluster(
     Ok((size, found.filter(|(_, it)| set.is_among(&it.members)).max_by_key(|(_, it)| it.applied)))
 }
 
-/// Returns the peer URLs of the other pods: those below the size, and those that have called.
+/// Returns the peer URLs of the other pods: those with ordinals below `size`, and those that have
+/// sent requests to this pod.
 fn known_urls(set: &StatefulSet, network: &dyn Network, size: usize) -> Vec<String> {
     let is_above = |url: &String| set.pod_at(std::slice::from_ref(url)) >= Some(size);
     let callers = network.beacon().callers().into_iter().filter(is_above);
@@ -200,7 +201,8 @@ async fn check_bootstrap(
 /// serves. Returns `Ok` only if no removal is recorded, or the cluster lists the member after all.
 ///
 /// # Errors
-/// The process has to start again, or the files cannot be moved.
+/// Fails with a report that asks for a restart once the files are moved, or if they cannot be
+/// moved.
 pub async fn await_return(
     set: &StatefulSet,
     repairer: &Repairer,

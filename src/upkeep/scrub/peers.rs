@@ -12,10 +12,12 @@ use kat_core::store::Digest;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
 
-/// The name of the query for a peer's scrub checksums. Its argument is the log index of the mark.
+/// The name of the query for a peer's scrub checksums. Its argument is the log index of the scrub
+/// mark, the raft entry that started the scrub.
 pub const DIGEST_QUERY: &str = "scrub-digest";
 
-/// How long a peer may be unreachable, or not have applied the scrub's mark, before it is skipped.
+/// How long a peer may be unreachable, or not have applied the raft entry that started the scrub,
+/// before it is left out of the comparison.
 const PEER_ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial delay between two digest queries. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -29,9 +31,10 @@ pub enum Response {
     Digest(Digest),
     /// The peer is still computing its checksums.
     Pending,
-    /// The peer has not yet applied the scrub's mark.
+    /// The peer has not yet applied the raft entry that starts the scrub.
     Behind,
-    /// The peer is damaged, or has missed the mark because of a restart or a snapshot.
+    /// The peer is damaged, or has missed the raft entry that starts the scrub because of a restart
+    /// or a snapshot.
     Missing,
 }
 
@@ -40,11 +43,11 @@ pub(super) fn name(member: &Member) -> String {
     if member.name.is_empty() { MemberId(member.id).to_string() } else { member.name.clone() }
 }
 
-/// Polls a peer for its digest at the mark, for as long as the peer is still computing it. Falls
-/// back to HashKV if the peer does not scrub.
+/// Polls a peer for its checksums at the scrub mark (the raft entry that started the scrub), for as
+/// long as the peer is still computing them. Falls back to HashKV if the peer does not scrub.
 ///
 /// # Errors
-/// The reason why the peer has no digest.
+/// Fails with the reason if the peer sends no checksums.
 pub(super) async fn fetch_digest(
     network: &dyn Network,
     replica: &Replica,

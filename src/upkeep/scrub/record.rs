@@ -43,7 +43,7 @@ pub struct Finding {
 pub enum FindingKind {
     /// A file of the store is damaged.
     DamagedStore,
-    /// A file of the raft log is damaged, and could not be dropped.
+    /// A file of the raft log is damaged, and could not be deleted.
     DamagedLog,
     /// The store differs from that of an agreeing majority.
     Differs,
@@ -53,7 +53,7 @@ pub enum FindingKind {
     PeerDiffers,
     /// Files were not read, or the keys were not hashed.
     Incomplete,
-    /// A damaged segment was dropped, because the store holds its entries.
+    /// A damaged segment of the raft log was deleted, because the store holds its entries.
     DroppedSegment,
     /// A peer was left out of the comparison. Kinds of later releases count as this one.
     #[serde(other)]
@@ -119,7 +119,7 @@ impl Outcome {
 pub(super) struct Record {
     /// The cluster and member IDs. A restore may leave the file of an earlier member behind.
     pub(super) owner: (u64, u64),
-    /// The generation of the store that was read.
+    /// The generation (directory number) of the store that was scrubbed.
     pub(super) generation: u64,
     pub(super) outcome: Outcome,
 }

@@ -22,10 +22,11 @@ use kat_proto::units::duration;
 /// returns a [`ScrubStatus`].
 pub const QUERY: &str = "scrub";
 
-/// How many digests are kept for slower peers to fetch. A further digest replaces the oldest.
+/// How many scrub digests (a store's checksums) are kept for slower peers to fetch. A further
+/// digest replaces the oldest.
 const DIGESTS_MAX: usize = 8;
 
-/// The arguments of [`QUERY`].
+/// The arguments of the scrub query, [`QUERY`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
@@ -80,12 +81,14 @@ struct Inner {
     running: Option<ScrubProgress>,
     last: Option<Record>,
     is_requested: bool,
-    /// The digests at the most recent marks, by log index, the oldest first.
+    /// This member's checksums from its latest scrubs, oldest first, each with the log index of the
+    /// entry that started the scrub.
     digests: VecDeque<(LogIndex, Option<Digest>)>,
 }
 
 impl Scrubs {
-    /// Loads the last outcome, and makes the replica keep scrub marks for [`run`](super::run).
+    /// Loads the last scrub outcome from disk, and makes the replica keep scrub marks (the raft
+    /// entries that start a scrub) for [`run`](super::run).
     pub fn new(host: Arc<dyn Host>, replica: Replica) -> Scrubs {
         let is_own = |record: &Record| record.owner == owner(replica.identity());
         let last = host.read(MemberPath::Scrub).filter(is_own);
@@ -132,7 +135,8 @@ impl Scrubs {
         (inner.running, inner.last) = (None, Some(record));
     }
 
-    /// Answers [`QUERY`].
+    /// Answers the scrub query ([`QUERY`]) with the current status, and requests a scrub if
+    /// `arguments` ask for one.
     pub fn query(&self, arguments: &Arguments) -> ScrubStatus {
         if let Some(since) = arguments.since.get(&self.replica.identity().member.to_string()) {
             let mut inner = self.inner.lock();
@@ -146,7 +150,8 @@ impl Scrubs {
         self.standing()
     }
 
-    /// Answers a peer's query for this member's digest at the mark with this log index.
+    /// Answers a peer's query for this member's checksums. `mark` is the log index of the entry
+    /// that started the scrub.
     pub fn digest(&self, mark: LogIndex) -> Response {
         // Read in this order: the applier stores a mark before its entry counts as applied.
         let (applied, last_mark) = (self.replica.status().applied, self.replica.last_mark());
@@ -161,7 +166,7 @@ impl Scrubs {
         }
     }
 
-    /// Returns the progress and the last outcome.
+    /// Returns the progress of the running scrub, and the outcome of the last one.
     pub fn standing(&self) -> ScrubStatus {
         let (inner, done_bytes) = (self.inner.lock(), self.done.load(Ordering::Relaxed));
         ScrubStatus {
@@ -172,7 +177,7 @@ impl Scrubs {
         }
     }
 
-    /// Returns the metrics.
+    /// Returns the Prometheus gauges for the running and the last scrub.
     pub fn gauges(&self) -> Vec<Gauge> {
         let standing = self.standing();
         let problems = i64::try_from(standing.problems().count()).unwrap_or(i64::MAX);

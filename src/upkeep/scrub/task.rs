@@ -26,7 +26,8 @@ const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(600);
 const OVERDUE_SCRUB_DELAY: Duration = Duration::from_secs(60);
 /// How often the idle task checks whether a scrub is due.
 const TICK: Duration = Duration::from_secs(5);
-/// The stagger between members' proposals of a scrub mark, so that one mark serves all members.
+/// The delay between the members' proposals of a scrub mark (the raft entry that starts a scrub),
+/// so that one entry serves all members.
 const MARK_STAGGER: Duration = Duration::from_millis(500);
 /// How long a member waits for its peers' digests, in addition to the time its own scrub took.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(600);
@@ -81,11 +82,11 @@ impl Task<'_> {
         }
     }
 
-    /// Waits for another member's scrub mark in the raft log, or proposes one. Returns `None` for a
-    /// lone member, which needs no mark.
+    /// Waits for another member's scrub mark (the raft entry that starts a scrub), or proposes one.
+    /// Returns `None` for a lone member, which needs no mark.
     ///
     /// # Errors
-    /// The reason why the stores cannot be compared.
+    /// Fails with the reason if the stores cannot be compared now.
     async fn obtain_mark(&self) -> Result<Option<ScrubMark>, String> {
         let replica = &self.state.replica;
         let (members, own) = (replica.reader().members(), replica.identity().member.0);
@@ -139,7 +140,8 @@ impl Task<'_> {
             .await;
     }
 
-    /// Verifies this member's files, and returns its digest at the mark, if there is a mark.
+    /// Verifies this member's files, and adds any damage to `outcome`. Returns the store's
+    /// checksums at the scrub mark, if there is a mark.
     async fn read(&self, mark: Option<ScrubMark>, outcome: &mut Outcome) -> Option<Digest> {
         let (Scrubs { host, replica, done, .. }, has_mark) = (self.state, mark.is_some());
         let scrubbed = host.scrub(replica.clone(), mark, Arc::clone(done)).await;

@@ -10,7 +10,7 @@ pub(super) struct MemberDigest {
     pub(super) name: String,
     pub(super) is_voter: bool,
     pub(super) digest: Digest,
-    /// False if the member has only sent HashKV.
+    /// Whether the member runs scrubs. If not, it has sent only the HashKV of its keys.
     pub(super) scrubs: bool,
 }
 
