@@ -1,4 +1,4 @@
-//! [`Base`]: uploads a base (a full snapshot) on its own thread, so that changes continue
+//! [`BaseUpload`]: uploads a base (a full snapshot) on its own thread, so that changes continue
 //! meanwhile.
 
 use std::io;
@@ -26,7 +26,7 @@ pub(crate) struct BaseUpload {
     pub(crate) began: Duration,
 }
 
-/// Returns all leases and users of a `UnversionedState` as a complete `State`, which needs no
+/// Converts the store's leases and users into a complete `State` object, which depends on no
 /// earlier one.
 pub(crate) fn complete_state(cut: &UnversionedState) -> State {
     let granted = cut.leases.iter().map(|(&id, &ttl)| Lease { id, ttl }).collect();

@@ -19,7 +19,7 @@ use crate::times::{self, TimeFit};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RestoreTarget {
     pub moment: Option<Moment>,
-    /// The name of a timeline, or its number.
+    /// The name or number of the timeline (one history of a cluster) to restore from.
     pub timeline: Option<String>,
 }
 
@@ -37,10 +37,11 @@ pub struct RestorePoint<'a> {
 }
 
 impl RestoreTarget {
-    /// Returns the timelines that match the operator's choice, the newest first.
+    /// Returns the timelines (cluster histories) of `all` that match the operator's choice, the
+    /// newest first.
     ///
     /// # Errors
-    /// No timeline matches.
+    /// Fails if no timeline matches.
     pub fn timelines<'a>(
         &self,
         archive: &Archive,
@@ -64,10 +65,10 @@ impl RestoreTarget {
         }
     }
 
-    /// Returns the timeline of the newest state.
+    /// Returns the timeline (cluster history) that holds the newest state.
     ///
     /// # Errors
-    /// No timeline matches, or several could be the newest.
+    /// Fails if no timeline matches, or if several could be the newest.
     pub fn current<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<&'a Timeline> {
         single_timeline(archive, "could be the newest", &heads(&self.timelines(archive, all)?))
     }
@@ -75,7 +76,7 @@ impl RestoreTarget {
     /// Finds the timeline and the revision to restore.
     ///
     /// # Errors
-    /// No timeline has the requested time or revision, or several do.
+    /// Fails if no timeline has the requested time or revision, or if several do.
     pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<RestorePoint<'a>> {
         let Some(moment) = self.moment else { return newest(self.current(archive, all)?) };
         let timelines = self.timelines(archive, all)?;
@@ -133,7 +134,8 @@ fn replaces(new: &Timeline, old: &Timeline) -> bool {
         && old.entries.iter().all(|it| is_before(&it.name))
 }
 
-/// Returns the only timeline, or an error that lists all of them for the operator to choose from.
+/// Returns the only one of `timelines`. If there are several, the error says "several timelines",
+/// then `why`, and lists them for the operator to choose from.
 fn single_timeline<'a>(
     archive: &Archive,
     why: &str,

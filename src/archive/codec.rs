@@ -14,7 +14,8 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The zstd level: the fastest regular one, because the archive shares the CPUs with the store.
 const ZSTD_LEVEL: i32 = 1;
-/// The size limit of an age header. A header has about 2 KB for a post-quantum key.
+/// The size limit of the header of an age-encrypted file. A header has about 2 KB for a
+/// post-quantum key.
 const HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// The age keys from the archive's key file. The first key encrypts, and all keys decrypt.

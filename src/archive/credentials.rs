@@ -168,7 +168,8 @@ fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
     values
 }
 
-/// Reads the credentials of one profile.
+/// Parses the credentials of one profile from the text of an AWS credentials file. Returns `None`
+/// if the key ID or the secret key is missing.
 pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
     let mut values = values(text, profile);
     // The request signer panics on characters that an HTTP header cannot hold.

@@ -13,12 +13,12 @@ use crate::objects::Archive;
 use crate::replay::check_state_continuity;
 use crate::timeline::Timeline;
 
-/// The number of damage markers beyond which not every damaged object gets one, as after a lost
-/// key.
+/// The number of damage markers after which further unreadable objects are not all marked. A lost
+/// key, for example, makes every object unreadable.
 const MARKS_MAX: usize = 100;
 
-/// Marks an object as damaged in memory if the error of a read blames it, and returns that error.
-/// An error that blames no object is passed on as `Err`.
+/// Marks the object that a failed read names as damaged, in memory, and returns the read's error as
+/// `Some`. An error that names no object is returned as `Err`.
 fn mark_if_blamed(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
     let Err(why) = outcome else { return Ok(None) };
     timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage_marker());
@@ -29,12 +29,12 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
     timeline.bases().filter(|base| timeline.is_intact(base)).cloned().collect()
 }
 
-/// Probes the newest CA object, and the bases from both ends of the timeline until one opens: a
-/// lost key or cold storage affects a whole end. Marks the failures in memory, and returns the
-/// first.
+/// Checks that the newest CA object opens, and tries the base snapshots from each end of the
+/// timeline until one opens: a lost key or cold storage affects a whole end. Marks the unreadable
+/// objects in memory, and returns the first failure.
 ///
 /// # Errors
-/// The archive does not answer.
+/// Fails if the archive does not answer.
 pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
     let files = timeline.all(Kind::Files).next_back().filter(|it| timeline.is_intact(it));
     let outcome = files.map_or(Ok(()), |files| archive.probe(files));
@@ -49,14 +49,16 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
     Ok(first)
 }
 
-/// Reads a complete base to its end. If it is damaged, marks it in memory and returns the error.
+/// Reads a base snapshot to its end. If it is damaged, marks it in memory and returns the error as
+/// `Some`.
 fn read_base(archive: &Archive, timeline: &mut Timeline, base: &Entry) -> Result<Option<Error>> {
     let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
     let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
     mark_if_blamed(timeline, read)
 }
 
-/// Returns whether a complete base can be read. If not, marks the base as damaged.
+/// Returns whether a base snapshot can be read to its end. If not, marks it as damaged in the
+/// archive.
 pub(crate) fn verify_base(
     archive: &Archive,
     timeline: &mut Timeline,

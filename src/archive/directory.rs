@@ -23,8 +23,8 @@ use kat_proto::paths::unless_missing;
 const PARTIAL_PREFIX: &str = ".partial-";
 /// The time without a change after which a partial file counts as left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
-/// The bytes written between two fsyncs of a file, so that the raft log's fsyncs do not wait for a
-/// whole base.
+/// The bytes written between two fsyncs of an archive file, so that the raft log's fsyncs do not
+/// wait for a whole snapshot.
 const SYNC_BYTES: u64 = 8 << 20;
 
 pub(crate) struct Directory {
@@ -39,7 +39,8 @@ pub(crate) struct Directory {
 struct PartialFile<'a> {
     file: SpaceLimitedFile,
     temporary: TempPath,
-    /// Dropped after `temporary`, whose path leads through it.
+    /// The pinned path of the timeline's directory. Dropped after `temporary`, whose path leads
+    /// through it.
     _timeline: PinnedPath,
     archive: &'a Directory,
     path: PathBuf,
@@ -74,7 +75,8 @@ impl Directory {
         }
     }
 
-    /// Pins the archive's directory. Fails if its path now names a different directory.
+    /// Holds the archive's directory open, so that writes cannot reach another one. Fails if its
+    /// path now names a different directory.
     fn pin_directory(&self) -> io::Result<Option<Pin>> {
         let newest = self.newest.lock().clone();
         self.bookmark.check(&self.path, || newest.is_some_and(|object| object.exists()))

@@ -39,7 +39,8 @@ pub struct Error {
     /// The object that cannot be read.
     #[serde(skip)]
     pub(crate) object: Option<Box<Name>>,
-    /// Whether a base upload was aborted so that a nearly full store could free space.
+    /// Whether the upload of a base snapshot was aborted so that a nearly full store could free
+    /// space.
     #[serde(skip)]
     pub(crate) is_postponed: bool,
 }
@@ -87,7 +88,8 @@ impl Error {
         Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }
 
-    /// Returns whether a write failed for lack of space, as opposed to being postponed.
+    /// Returns whether a write failed for lack of space. False for a base snapshot that was
+    /// postponed to spare the store's disk.
     pub(crate) fn is_overflow(&self) -> bool {
         self.fault == Fault::Full && !self.is_postponed
     }

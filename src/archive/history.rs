@@ -49,7 +49,8 @@ pub struct Report {
     pub rows: Vec<Row>,
     /// If the search stopped early: the revision up to which older changes may exist.
     pub more_until: Option<i64>,
-    /// Notes for the operator on what this answer lacks.
+    /// Messages for the operator on what this answer lacks, such as revisions that are no longer
+    /// kept.
     pub notes: Vec<String>,
 }
 
@@ -91,7 +92,7 @@ impl Arguments {
 /// Answers the `history` query: lists the revisions that changed a key or a prefix.
 ///
 /// # Errors
-/// The archive cannot be read.
+/// Fails if the key is empty without `prefix`, or if the archive cannot be read.
 pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
     let Arguments { key, prefix, since, until, client, diff, limit } = arguments;
     if key.is_empty() && !prefix {
@@ -252,8 +253,8 @@ impl Value {
     }
 }
 
-/// Adds a diff to each row, by finding each key's previous value. Changes that are not shown may
-/// lie between the rows.
+/// Adds diffs to the history rows, by finding each key's previous value. `shown` has each row's
+/// keys with their new values. Other changes, which the rows omit, may lie between the rows.
 fn add_diffs(
     past: &HistoryReader,
     range: &KeyRange,

@@ -15,7 +15,8 @@ use kat_core::replica::{Clock, SystemClock};
 pub type Work = Box<dyn FnOnce() + Send>;
 
 pub trait Host: Clock {
-    /// Runs work on a new thread, or else to completion before returning `None`.
+    /// Runs work on a new thread, and returns its handle. A simulator may instead run the work to
+    /// completion, and return `None`.
     fn spawn(&self, name: &str, work: Work) -> io::Result<Option<JoinHandle<()>>>;
 
     /// Measures the data directory's disk, if the archive is on that disk or will be created there.

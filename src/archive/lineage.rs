@@ -30,10 +30,11 @@ use kat_proto::ids;
 use kat_proto::kat::archive::Lineage;
 use kat_proto::mvccpb::KeyValue;
 
-/// How many of the latest revisions have a checksum in an object's lineage.
+/// How many of the latest revisions have a checksum in an uploaded object's lineage, the facts that
+/// identify the cluster that wrote it.
 const CHECKSUMMED_REVISIONS: i64 = 4;
 
-/// The reason why a member must begin a new timeline.
+/// The reason why a member must begin a new timeline (a separate history in the archive).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NewTimelineReason {
     Forced,
@@ -79,7 +80,8 @@ fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
     ((last - CHECKSUMMED_REVISIONS + 1).max(1)..=last).filter_map(checksum).collect()
 }
 
-/// Compares a member that has applied all committed entries with the lineage of an object.
+/// Compares the history of a member that has applied all committed entries with `archived`, the
+/// lineage of an archive object that ends at `revision`.
 pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> Relation {
     let (own, member) = (of(replica, revision), replica.identity().member.0);
     let history = |numbers: &[u64]| match *numbers {
@@ -173,7 +175,7 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
 /// entries. A new timeline has its origin marker in memory, not yet uploaded.
 ///
 /// # Errors
-/// The archive belongs to another cluster, or has another key.
+/// Fails if the archive belongs to another cluster, or is encrypted with another key.
 pub(crate) fn choose(
     archive: &Archive,
     replica: &Replica,
@@ -249,7 +251,8 @@ fn foreign(archive: &Archive, last: &Timeline) -> Error {
     Fault::Unsafe.error(what, fix)
 }
 
-/// Finds the timeline that has the last write of a restored store.
+/// Finds the timeline from which this member's store was restored: the one that holds the store's
+/// last write before the restore.
 fn restored_from<'a>(
     archive: &Archive,
     replica: &Replica,

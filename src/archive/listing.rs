@@ -20,10 +20,11 @@ pub enum ListingDepth {
 }
 
 impl Archive {
-    /// Lists the timelines, the oldest first.
+    /// Lists all objects of the archive, grouped into timelines (cluster histories), the oldest
+    /// first.
     ///
     /// # Errors
-    /// An error of the directory or the bucket.
+    /// Fails if the directory or the bucket cannot be listed.
     pub fn timelines(&self) -> Result<Vec<Timeline>> {
         self.list(ListingDepth::All)
     }
@@ -32,7 +33,7 @@ impl Archive {
     /// changes without revisions.
     ///
     /// # Errors
-    /// An error of the directory or the bucket.
+    /// Fails if the directory or the bucket cannot be listed.
     pub fn list(&self, reach: ListingDepth) -> Result<Vec<Timeline>> {
         let (mut bases, mut floors) = (Vec::new(), BTreeMap::<Arc<str>, i64>::new());
         let mut skip = |page: &[Entry]| {
@@ -63,7 +64,7 @@ impl Archive {
     }
 }
 
-/// Counts the bases up to and including the last one that is certainly older than `reach`.
+/// Counts the base snapshots up to and including the last one that is certainly older than `reach`.
 fn needed_bases(bases: &[Name], reach: ListingDepth) -> usize {
     match reach {
         ListingDepth::All => 0,

@@ -21,10 +21,10 @@ const TIME_FORMATS_HINT: &str = "write 14:02:00, \"2026-12-26 14:02:00\", 2026-1
                      2h for two hours ago";
 
 impl Moment {
-    /// Reads a revision, an age, or a time, which is local unless it has an offset.
+    /// Parses a revision, an age such as `2h`, or a time, which is local unless it has an offset.
     ///
     /// # Errors
-    /// The text is none of these, or the local time is ambiguous.
+    /// Fails if the text has none of these forms, or if the local time is ambiguous.
     pub fn parse(text: &str) -> Result<Moment, String> {
         Moment::parse_at(text, &ZonedDateTime::now())
     }

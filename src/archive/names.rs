@@ -23,7 +23,8 @@ use jiff::tz::TimeZone;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 const DAMAGED_PREFIX: &str = "damaged-";
-/// The upper bound of a revision. As in the store, it leaves room to add to one without overflow.
+/// The exclusive upper bound of a valid revision. As in the store, it leaves room to add to a
+/// revision without overflow.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,8 +116,8 @@ impl Name {
         Name { kind, ..self.clone() }
     }
 
-    /// Returns the name of this object's damage marker. A base and its state object share one
-    /// marker.
+    /// Returns the name of the marker object that records this object as unreadable. A base
+    /// snapshot and its state object share one marker.
     pub(crate) fn damage_marker(&self) -> Name {
         let kind = if self.kind == Kind::State { Kind::Base } else { self.kind };
         Name { kind, is_damage: true, ..self.clone() }

@@ -62,7 +62,7 @@ const RESTART_NOTE: &str = "After the undo, restart the kube-controller-manager:
                        collector remembers the owners as deleted, and may delete their objects \
                        later.";
 
-/// The objects that a namespace must have after its undo.
+/// The Kubernetes objects that must exist in a namespace after its deletion is undone.
 pub struct ExpectedObjects {
     namespace: String,
     objects: Keys,
@@ -147,7 +147,8 @@ impl Planner<'_> {
         ended.ok_or_else(|| Fault::NotCovered.error(what, fix))
     }
 
-    /// Returns the last revision up to `to` at which a namespace was not terminating.
+    /// Returns the last revision up to `to` at which a namespace was not yet terminating. `own` is
+    /// the namespace's key, and `ended` the revision that deleted that key.
     fn before_deletion(
         &mut self,
         own: &KeyRange,

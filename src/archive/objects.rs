@@ -26,7 +26,7 @@ use kat_proto::kat::archive::Object;
 use kat_wire::net::chunked::ChunkedWriter;
 
 const FORMAT_VERSION: u32 = 1;
-/// The size limit of an object other than a base, before compression.
+/// The size limit, in bytes before compression, of an archive object other than a base snapshot.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 256 << 20;
 /// The most revisions, keys, leases and users in one object, in total. Each takes about 100 bytes
 /// of memory, even if it takes 2 in the object.
@@ -56,7 +56,7 @@ impl Archive {
     /// cancelled. A request waits for a slow or failing bucket for minutes, as a restore requires.
     ///
     /// # Errors
-    /// The key or the credentials are missing.
+    /// Fails if the key or the credentials are missing.
     pub fn open(settings: &Settings, stop: CancellationToken) -> Result<Archive> {
         Archive::open_as(settings, Role::Reader, stop)
     }
@@ -64,7 +64,7 @@ impl Archive {
     /// Opens an archive with the timeouts and retries of a reader or a writer.
     ///
     /// # Errors
-    /// The key or the credentials are missing.
+    /// Fails if the key or the credentials are missing.
     pub fn open_as(settings: &Settings, role: Role, stop: CancellationToken) -> Result<Archive> {
         Codec::of(&settings.key)?;
         let reserve = Arc::new(AtomicU64::new(0));
@@ -103,7 +103,7 @@ impl Archive {
     /// Returns whether the archive has any object. This is fast even for a large archive.
     ///
     /// # Errors
-    /// An error of the directory or the bucket.
+    /// Fails if the directory or the bucket cannot be listed.
     pub fn has_objects(&self) -> Result<bool> {
         self.storage.has_objects()
     }
@@ -111,7 +111,7 @@ impl Archive {
     /// Checks that the archive key decrypts the newest object of a timeline.
     ///
     /// # Errors
-    /// The key is wrong, or the archive cannot be read.
+    /// Fails if the key is wrong, or if the archive cannot be read.
     pub fn check_access(&self, timeline: &Timeline) -> Result<()> {
         timeline.tip().map_or(Ok(()), |tip| self.read(tip).map(drop))
     }
@@ -144,7 +144,7 @@ impl Archive {
         Name { timeline, to, index, time, kind, from: to + 1, is_encrypted, is_damage: false }
     }
 
-    /// Writes a marker: an object without content.
+    /// Uploads a marker: an object without content, whose name alone records a fact such as damage.
     pub(crate) fn mark(&self, name: Name) -> Result<Entry> {
         self.write(name, Object::default())
     }
@@ -208,7 +208,8 @@ impl Archive {
         Ok(found)
     }
 
-    /// Reads objects in their order, until `visit` breaks.
+    /// Downloads and decodes `entries` in order, and passes each to `visit` until it returns
+    /// `Break`.
     pub(crate) fn read_each(
         &self,
         mut entries: &[&Entry],

@@ -119,7 +119,7 @@ impl HistoryReader {
     /// Creates a reader of an archive without its cluster, and lists the archive back to `reach`.
     ///
     /// # Errors
-    /// The archive cannot be listed, or the timeline is ambiguous.
+    /// Fails if the archive cannot be listed, or if the timeline is ambiguous.
     pub fn of_archive(
         archive: Archive,
         (timeline, reach): (Option<String>, ListingDepth),
@@ -152,8 +152,8 @@ impl HistoryReader {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
     }
 
-    /// Returns a listing that goes back to `reach`. Returns `None` if there is no archive, or if it
-    /// does not answer and `is_needed` is false.
+    /// Returns a listing of the archive that goes back to `reach`, cached if possible. Returns
+    /// `None` if there is no archive, or if it does not answer and `is_needed` is false.
     fn list(&self, reach: ListingDepth, is_needed: bool) -> Result<Option<Rc<ArchiveListing>>> {
         let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
         let Some(open) =
@@ -184,7 +184,8 @@ impl HistoryReader {
         Ok(self.listed.borrow().clone())
     }
 
-    /// Records an archive error and returns `None`, if the query can do without the archive.
+    /// Passes on the result of an archive operation. If it failed and the query can do without the
+    /// archive, records the error and returns `None`.
     fn tolerate<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
         self.check_stop()?;
         if is_needed && !self.is_impatient.get() || self.replica.is_none() {
@@ -334,7 +335,8 @@ impl HistoryReader {
         Ok(place)
     }
 
-    /// Returns the revision of a moment, and whether it is exact.
+    /// Returns the revision for a time or revision that the operator gave. The bool is false if
+    /// later revisions without a timestamp may also precede that time.
     pub(crate) fn revision_at(&self, moment: Moment) -> Result<(i64, bool)> {
         let time = match moment {
             Moment::Revision(revision) => return Ok((revision, true)),

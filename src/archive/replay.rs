@@ -49,7 +49,8 @@ pub(crate) struct LeasesAndAuth {
 }
 
 impl<'a> Replay<'a> {
-    /// Downloads the base for `revision`. Leases and users will be replayed up to the time `until`.
+    /// Downloads the base snapshot from which `revision` can be reconstructed. Leases and users
+    /// will be replayed up to `until`, in Unix milliseconds.
     pub(crate) fn begin(
         archive: &'a Archive,
         timeline: &'a Timeline,
@@ -82,7 +83,7 @@ impl<'a> Replay<'a> {
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
 
-    /// Visits each row of the base.
+    /// Visits the bbolt bucket, key and value of each row in the base snapshot.
     pub(crate) fn scan_base(&self, visit: &mut VisitRow<'_>) -> Result<()> {
         let mut rows = 0_u64;
         let read = bolt::each_row(&self.file, &[], |bucket, key, value| {
@@ -95,7 +96,8 @@ impl<'a> Replay<'a> {
         read.map_err(|why| unreadable(&self.base.name, &why))
     }
 
-    /// Visits the revisions after the base, each once.
+    /// Visits each revision after the base snapshot once, up to the target revision, and applies
+    /// the changes of leases and users to `held`.
     pub(crate) fn apply_changes(
         &mut self,
         visit: &mut dyn FnMut(Revision) -> Result<()>,
@@ -155,7 +157,8 @@ impl OverlapChecksums {
     }
 }
 
-/// Checks that an object's lease and user changes need no state later than the raft index `index`.
+/// Checks that no earlier object is missing: the lease and user changes in `state` must be relative
+/// to the raft index `index` or an earlier one.
 pub(crate) fn check_state_continuity(name: &Name, state: &State, index: u64) -> Result<()> {
     if state.since <= index {
         return Ok(());

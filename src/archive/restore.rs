@@ -26,7 +26,8 @@ use kat_proto::kat::archive::{Lease, Row};
 pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 /// The TTL, in seconds, for a lease that began and ended while no member could record it.
 const FALLBACK_TTL_SECONDS: i64 = 60;
-/// The size limit of the bbolt buckets that a restore copies unchanged from the base.
+/// The size limit, in bytes, of the bbolt buckets that a restore copies unchanged from the base
+/// snapshot.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,7 +44,7 @@ pub struct RestoreSummary {
 /// Returns a timeline's newest CA and revocation files. An unencrypted timeline has none.
 ///
 /// # Errors
-/// The object cannot be read.
+/// Fails if the object with the files cannot be read.
 pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
     let newest = timeline.all(Kind::Files).rfind(|it| it.name.is_encrypted);
     newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read(entry)?.files))
@@ -76,7 +77,7 @@ type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Writes the state at `point` to `sink` as an etcd snapshot. After an error it is incomplete.
 ///
 /// # Errors
-/// An object is missing or damaged, or a file cannot be written.
+/// Fails if an object is missing or damaged, or if a file cannot be written.
 pub fn restore(
     archive: &Archive,
     all: &[Timeline],
@@ -147,7 +148,8 @@ fn read_base(replay: &Replay<'_>, live: &mut LiveKeys) -> Result<BTreeMap<Vec<u8
     Ok(buckets)
 }
 
-/// Adds leases, users and the raised revision to `buckets`. Returns, per row, whether it is live.
+/// Adds the leases, the users and the bumped revision `raised` to `buckets`. Returns, for each
+/// replayed row in order, whether it is the latest row of a live key.
 fn add_leases_and_auth(
     buckets: &mut BTreeMap<Vec<u8>, Bucket>,
     live: LiveKeys,

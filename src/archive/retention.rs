@@ -10,12 +10,13 @@
 use crate::names::{Entry, Kind, Name};
 use crate::timeline::Timeline;
 
-/// The longest gap between two objects' times that counts towards an age. A cluster verifies its
-/// archive daily, so a longer gap is downtime or a wrong clock.
+/// The longest gap between two objects' times, in milliseconds, that counts towards the age of a
+/// base snapshot. A cluster verifies its archive daily, so a longer gap is downtime or a wrong
+/// clock.
 const STEP_MILLIS_MAX: i64 = 26 * 3_600_000;
 
-/// Returns the objects that no state within `retention` milliseconds needs. The last verified base
-/// is kept.
+/// Returns the objects that no state within the last `retention` milliseconds needs. The last
+/// verified base snapshot is kept.
 pub(crate) fn expired(timeline: &Timeline, retention: i64, now: i64) -> Vec<Name> {
     let verified = timeline.all(Kind::Verified).next_back().map(|it| &it.name);
     let is_verified = |name: &Name| {

@@ -16,8 +16,8 @@ use crate::host::Host;
 use crate::names::{Kind, Name};
 use crate::timeline::Timeline;
 
-/// The age of a base at which the next one is due. `CHANGED_BYTES_MIN` is the least volume of
-/// changes that makes one due earlier.
+/// The age of a base snapshot at which the next one is due. `CHANGED_BYTES_MIN` is the least volume
+/// of changes that makes one due earlier.
 const BASE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const CHANGED_BYTES_MIN: u64 = 64 << 20;
 /// The most that correct clocks differ, in milliseconds. A join refuses a greater skew.
@@ -26,7 +26,8 @@ const SKEW_MILLIS: i64 = 60_000;
 const FAILED_PAUSE_MAX: Duration = Duration::from_secs(1800);
 /// The delay before retrying a base upload that was aborted because the store was nearly full.
 const POSTPONED_PAUSE: Duration = Duration::from_secs(60);
-/// The initial backoff between bases that turn out unreadable. It doubles with each such base.
+/// The initial delay before another base snapshot is uploaded, when new ones keep turning out
+/// unreadable. It doubles each time.
 const UNREADABLE_BASE_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -60,7 +61,8 @@ impl Schedule {
         }
     }
 
-    /// Records the newest base of any writer. Returns whether it differs from the one known before.
+    /// Records the timeline's newest base snapshot, whichever member uploaded it. Returns whether
+    /// it differs from the one known before.
     pub(crate) fn take_new_base(&mut self, own: &Timeline, host: &(dyn Host + 'static)) -> bool {
         let known = self.newest.as_ref().map(|(name, ..)| name);
         let Some(base) = own.bases().next_back().filter(|it| Some(&it.name) != known) else {
@@ -122,7 +124,8 @@ impl Schedule {
         now < self.not_before
     }
 
-    /// Returns whether the last base was postponed. The next base may then not be postponed again.
+    /// Returns whether the last upload of a base snapshot was aborted because the store's disk was
+    /// nearly full. The next one may then not be postponed again.
     pub(crate) fn was_postponed(&self) -> bool {
         self.failure.as_ref().is_some_and(|why| why.is_postponed)
     }

@@ -57,7 +57,7 @@ impl Settings {
     /// URL is empty or `off`.
     ///
     /// # Errors
-    /// A value is invalid.
+    /// Fails if a value is invalid.
     pub fn parse([url, key, credentials, days]: [&str; 4]) -> Result<Option<Settings>, String> {
         if url.is_empty() || url == "off" {
             return Ok(None);
@@ -86,7 +86,7 @@ impl Settings {
     /// Parses the settings like `parse`, for a member that will write to the archive.
     ///
     /// # Errors
-    /// A value is invalid, or the key setting for a bucket is missing.
+    /// Fails if a value is invalid, or if the archive is in a bucket and has no key setting.
     pub fn of_member(values: [&str; 4]) -> Result<Option<Settings>, String> {
         match Settings::parse(values)? {
             Some(Settings { location: Location::Bucket { .. }, key: Key::Unset, .. }) => {

@@ -24,8 +24,8 @@ use kat_proto::units::size;
 
 /// How long a shortage of disk space must last before objects are deleted, unless it is severe.
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The archive size below which deleting objects would not help the store, unless the reserve is
-/// small too.
+/// The archive size, in bytes, below which no objects are deleted to free space: that would not
+/// help the store. A small disk lowers this threshold.
 const WORTH_DELETING_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]
@@ -36,17 +36,17 @@ pub(crate) struct DiskShortage {
     lack: Option<Error>,
     /// Whether the archive shares the store's disk, and can free enough space for a base now.
     pub(crate) has_room_for_base: bool,
-    /// Whether a new base should begin now, to replace older objects.
+    /// Whether a new base snapshot should be uploaded now, so that older objects can be deleted.
     pub(crate) wants_base: bool,
 }
 
-/// The state of the writer that decides what the archive may delete.
+/// The archive writer's current activity, which decides what may be deleted to free disk space.
 #[derive(Clone, Copy)]
 pub(crate) struct Activity {
     /// The store's estimate of its own size on disk.
     pub(crate) store_bytes: u64,
     pub(crate) is_writing_base: bool,
-    /// Whether the last base failed for lack of space.
+    /// Whether the last upload of a base snapshot failed for lack of space.
     pub(crate) base_overflowed: bool,
     /// Whether a listing is running. It would mistake deleted changes for lost ones.
     pub(crate) is_listing: bool,

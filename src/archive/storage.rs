@@ -14,7 +14,7 @@ pub type SkipAhead<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
 pub enum Role {
     /// A restore or a query. One failed request ends all its work, so it retries for a long time.
     Reader,
-    /// A member's uploads. The writer reports a failure soon, and retries in its next round.
+    /// A member's uploads. The writer reports a failure soon, and retries a few seconds later.
     Writer,
 }
 

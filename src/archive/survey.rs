@@ -59,8 +59,9 @@ impl ListingJob {
     }
 }
 
-/// Returns damage markers for the first object of changes after each base that is gone or has a
-/// different size. Names alone do not reveal the loss of an object without revisions.
+/// Returns damage markers for objects of changes that the writer knew, but that are now gone or
+/// have another size: the first such object after each base snapshot. Names alone do not reveal the
+/// loss of an object without revisions.
 fn vanished(archive: &Archive, known: &Timeline, listed: &Timeline) -> Vec<Name> {
     // Another member that shares the directory may have deleted the expired objects.
     let expired = BTreeSet::from_iter(expired(archive, known));

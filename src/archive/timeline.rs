@@ -18,13 +18,15 @@ pub struct Timeline {
     /// The objects other than markers, sorted by their last revisions.
     pub(crate) entries: Entries,
     pub(crate) marks: BTreeSet<Name>,
-    /// The origin marker, whose lineage identifies the cluster before any other object exists.
+    /// The marker object that records where the timeline began. Its content identifies the cluster
+    /// before any other object exists.
     pub(crate) origin: Option<Entry>,
     /// If the listing skipped changes: the revision after which it includes all changes with keys.
     pub(crate) listed_after: Option<i64>,
 }
 
-/// A range of revisions, starting at a base, that can all be restored. Times are Unix milliseconds.
+/// A range of revisions, starting at a base snapshot, that can all be restored. Times are Unix
+/// milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Span {
@@ -67,7 +69,7 @@ pub struct Summary {
     pub continues: Option<u64>,
     /// The number of objects that a member could not read. No listed span needs them.
     pub damaged: usize,
-    /// Whether a damaged base has made the oldest span unrestorable.
+    /// Whether a damaged base snapshot has made the oldest range of revisions unrestorable.
     pub lacks_beginning: bool,
     /// The most recent backward jump of the clock.
     pub clock_step: Option<ClockStep>,
@@ -148,12 +150,14 @@ impl Timeline {
         self.entries.first_from(&first).filter(|entry| entry.name == *name)
     }
 
-    /// Returns the complete bases: those whose state object exists.
+    /// Returns the base snapshots whose upload is complete: those whose state object (leases and
+    /// users) exists.
     pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.all(Kind::Base).filter(|base| self.find(&base.name.with(Kind::State)).is_some())
     }
 
-    /// Returns the newest object of changes or of a base's state. Only those have a lineage.
+    /// Returns the newest object that holds changes, or a base snapshot's leases and users. Only
+    /// those two kinds record the lineage that identifies the cluster.
     pub(crate) fn tip(&self) -> Option<&Entry> {
         self.entries.iter().rfind(|it| matches!(it.name.kind, Kind::Changes | Kind::State))
     }
@@ -238,8 +242,8 @@ impl Timeline {
         is_open && spans.last().map(|span| span.to_revision) == tip
     }
 
-    /// Returns the names of the changes and of the complete bases, whose times date their
-    /// revisions.
+    /// Returns the names of the uploaded changes and complete base snapshots, in revision order.
+    /// Each name's time shows when its last revision was current.
     pub(crate) fn uploads(&self) -> impl DoubleEndedIterator<Item = &Name> {
         let names = self.entries.iter().map(|entry| &entry.name);
         let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));

@@ -22,8 +22,8 @@ use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_proto::kat::archive::Revision;
 
-/// How many of the first, and of the last, crossings of a time by the timestamps are read and
-/// reported.
+/// A wrong clock can make the timestamps pass a wanted time more than once. This many of the first,
+/// and of the last, such crossings are read and reported.
 const CROSSINGS_MAX: usize = 3;
 
 /// The most uploads with an outdated time that are read to check whether clients wrote in them.
@@ -49,7 +49,8 @@ pub(crate) struct RevisionEstimate {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TimeFit {
-    /// The time is within the timestamps. Any revisions after `low` up to `high` have none.
+    /// The time lies between two timestamps. Any revisions after `low` up to `high` have no
+    /// timestamp.
     Inside,
     Before,
     /// The time is later than the last write and the last upload.

@@ -32,7 +32,7 @@ const TXN_KEYS_MAX: usize = 1000;
 const TXN_BYTES_MAX: usize = 256 << 10;
 /// The most keys that a report lists for each outcome.
 const EXAMPLES_MAX: usize = 100;
-/// The most keys that a note or an error lists.
+/// The most keys that an error or a message in the undo report lists.
 const LISTED_KEYS_MAX: usize = 20;
 /// How many revisions the search for the start of a deletion reads first. Each round doubles that.
 const SEARCH_REVISIONS: i64 = 1000;
@@ -121,11 +121,12 @@ pub struct Step {
 }
 
 pub struct Plan {
-    /// The report with only the skipped keys so far. [`Report::count`] adds the others.
+    /// The undo report, which so far counts only the skipped keys. [`Report::count`] adds the
+    /// written ones.
     pub report: Report,
-    /// The steps of each txn.
+    /// The writes of the undo, grouped by the txn that makes them.
     pub txns: Vec<Vec<Step>>,
-    /// The objects that a namespace must have afterwards.
+    /// For the undo of a namespace's deletion: the Kubernetes objects that must exist afterwards.
     pub expected: Option<ExpectedObjects>,
 }
 
@@ -210,7 +211,7 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
 /// `internal` are skipped.
 ///
 /// # Errors
-/// The earlier state is not known, or is that of a terminating object.
+/// Fails if the earlier state is not known, or if it is that of a terminating Kubernetes object.
 pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Result<Plan> {
     let now = past.newest();
     let (report, steps, refused) = Default::default();
@@ -326,8 +327,9 @@ impl Planner<'_> {
         self.decide(&changed, &mut before, (to, until))
     }
 
-    /// Adds a step or a skipped outcome for each of `keys`, in order, which changed between `to`
-    /// and `until`. Terminating objects in `before` get their values from before the deletion.
+    /// Plans a write, or records why it is skipped, for each of `keys` in order. The keys changed
+    /// between the revisions `to` and `until`, and `before` has their values at `to`. Terminating
+    /// objects in `before` are replaced by their values from before the deletion.
     pub(crate) fn decide(
         &mut self,
         keys: &[Bytes],

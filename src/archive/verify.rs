@@ -65,7 +65,7 @@ impl KeysChecksum {
 /// Verifies that the wanted state can be restored, without comparing it with a cluster.
 ///
 /// # Errors
-/// The state cannot be restored.
+/// Fails if the state cannot be restored.
 pub fn alone(
     archive: &Archive,
     wanted: &RestoreTarget,
@@ -84,8 +84,8 @@ pub fn alone(
 /// Verifies the newest state against a member, and records the result in the archive.
 ///
 /// # Errors
-/// The state cannot be restored, or differs from the store. `Interrupted` if a compaction or a
-/// change of the users prevents the comparison.
+/// Fails if the state cannot be restored, or differs from the store. The fault is `Interrupted` if
+/// a compaction or a change of the users prevents the comparison.
 pub fn against(
     archive: &Archive,
     expected: &ExpectedState<'_>,

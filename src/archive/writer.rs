@@ -48,7 +48,7 @@ pub struct Writer {
     files: Option<CertificateFiles>,
     /// The reason for which the next timeline must be a new one.
     cause: Option<NewTimelineReason>,
-    /// The listing from which the next turn chooses its timeline.
+    /// The listing of the archive from which the next call of `turn` chooses the timeline to write.
     listing: Option<Vec<Timeline>>,
     survey: Option<ListingJob>,
     /// The uptime at which the last listing ended, or its error.
@@ -60,7 +60,7 @@ pub struct Writer {
     marks: BTreeSet<Name>,
     /// The objects of other writers that are not compared with the store yet.
     arrived: Vec<Entry>,
-    /// The last revision that is uploaded, or is in the base that is being written.
+    /// The last revision that is uploaded, or is in the base snapshot that is being uploaded.
     revision: Option<i64>,
     /// The leases and users of the last upload.
     cut: Option<UnversionedState>,
@@ -112,7 +112,8 @@ impl Writer {
         self.timeline.as_ref()
     }
 
-    /// Returns whether the last uploaded revision can be restored, so no base has to close a gap.
+    /// Returns whether the last uploaded revision can be restored, so that no new base snapshot has
+    /// to close a gap.
     pub fn is_whole(&self) -> bool {
         let reaches = |(own, revision): (&Timeline, i64)| {
             own.tip().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
@@ -151,7 +152,8 @@ impl Writer {
         (self.revision, self.cut) = (None, None);
     }
 
-    /// Forgets the upload position, so that changes continue only after a new base.
+    /// Forgets the last uploaded revision, so that uploads of changes continue only after a new
+    /// base snapshot.
     fn reset_upload_position(&mut self) {
         (self.revision, self.cut) = (None, None);
         self.want_from(None);
@@ -165,7 +167,7 @@ impl Writer {
     /// applied all committed entries, and calls [`Writer::turn`].
     ///
     /// # Errors
-    /// The archive cannot be listed.
+    /// Fails if the key file cannot be read, or if the archive cannot be listed.
     pub fn survey(&mut self, is_demanded: bool) -> Result<()> {
         self.collect_base();
         let key_id = self.archive.key_id()?;
@@ -216,11 +218,12 @@ impl Writer {
         self.others = others.map(Timeline::summary).collect();
     }
 
-    /// Uploads the new changes, and starts a base if one is due. `is_current` means that the member
-    /// has applied all entries that were committed at the last call of `survey`.
+    /// Runs one round of uploads: uploads the new changes, and starts a base snapshot if one is
+    /// due. `is_current` means that the member has applied all entries that were committed at the
+    /// last call of `survey`.
     ///
     /// # Errors
-    /// The archive is not up to date with the member.
+    /// Fails if the archive is not up to date with the member after the round.
     pub fn turn(&mut self, is_current: bool) -> Result<()> {
         if self.timeline.is_none() {
             let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum)?;

@@ -11,7 +11,8 @@ use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::storage::SkipAhead;
 
-/// The object count at which a listing is rejected as endless. Ten years of changes are fewer.
+/// The object count at which a listing is rejected as endless. Ten years of uploads make fewer
+/// objects.
 const OBJECTS_MAX: usize = 64 << 20;
 /// The most empty pages in one listing. In a versioned bucket, a page that covers only deleted
 /// objects is empty.

@@ -43,7 +43,8 @@ pub(super) fn of_failure(failure: Failure) -> Error {
     }
 }
 
-/// Converts an error response into an `Error`. `read` is the object, if the request reads one.
+/// Converts an S3 error response into an `Error`. `read` names the archive object, if the request
+/// was to read one.
 pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Error {
     let text = String::from_utf8_lossy(response.body());
     // The rest of a server's answer may repeat the signed request.

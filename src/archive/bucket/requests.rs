@@ -43,16 +43,17 @@ use crate::names::Name;
 use crate::storage::Role;
 use kat_wire::net::outside::{ExternalClient, Failure};
 
-/// The base timeout of a request: the longest time without progress.
+/// The base timeout of an S3 request: the longest time without progress.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// The slowest rate at which network buffers are assumed to drain. An upload may seem stalled while
-/// they do, for up to `DRAIN_TIMEOUTS` times the timeout.
+/// The fewest bytes that network buffers are assumed to drain per request timeout. An upload may
+/// seem stalled while they drain, for up to `DRAIN_TIMEOUTS` times that timeout.
 const DRAIN_BYTES_PER_TIMEOUT: usize = 64 << 10;
 const DRAIN_TIMEOUTS: u32 = 6;
-/// The time that a server gets to complete a multipart upload, as a multiple of the timeout.
+/// The time that a server gets to complete a multipart upload, as a multiple of the base request
+/// timeout.
 const COMPLETION_TIMEOUTS: u32 = 14;
-/// How long a slow server may be silent, and how long a failing server is retried, as multiples of
-/// the timeout.
+/// How long a slow server may be silent (the first number), and how long a failing server is
+/// retried (the second), as multiples of the base request timeout.
 const READER_TIMEOUTS: (u32, u32) = (12, 12);
 const WRITER_TIMEOUTS: (u32, u32) = (3, 6);
 /// The most timed-out attempts of a writer's request. `BROKEN_ATTEMPTS_MAX` limits the attempts
@@ -63,7 +64,8 @@ const BROKEN_ATTEMPTS_MAX: u32 = 5;
 #[derive(Clone)]
 pub(super) struct Http {
     pub(super) outside: Arc<ExternalClient>,
-    /// [`TIMEOUT`], except in tests. All other times derive from it.
+    /// The base request timeout: [`TIMEOUT`], except in tests. All other timeouts and delays derive
+    /// from it.
     pub(super) timeout: Duration,
     pub(super) role: Role,
     /// The duration of the last attempt that succeeded.
@@ -211,7 +213,8 @@ fn is_listing(request: &Request<Bytes>) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "list-type=2"))
 }
 
-/// Returns the error that a response stands for, or `None` to pass it on to `object_store`.
+/// Returns the error that an S3 response reports, or `None` if the response is to be passed on to
+/// `object_store`.
 fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
     let (method, path, status) = (request.method(), request.uri().path(), response.status());
     let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));

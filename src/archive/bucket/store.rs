@@ -29,7 +29,7 @@ use crate::storage::{Role, SkipAhead, Storage, Upload};
 use kat_wire::net::outside::ExternalClient;
 use kat_wire::net::proxy::Proxies;
 
-/// The part size of a multipart upload. S3 allows 10,000 parts, so a base may have 160 GB.
+/// The part size of a multipart upload. S3 allows 10,000 parts, so a full snapshot may have 160 GB.
 const PART_BYTES: usize = 16 << 20;
 /// How many byte ranges of a large object are downloaded in parallel, each of `RANGE_BYTES`.
 const PARALLEL_RANGES: usize = 4;
