@@ -79,9 +79,9 @@ impl RaftLog {
     }
 
     /// Reads what remains of a damaged raft log, and changes no file. `visit` gets each run of
-    /// consecutive valid records as a read-only engine, which may lack the entries before index
-    /// `from`. For a log on RocksDB, only the first run is read. Returns the index of the last
-    /// entry that the log is known to have had.
+    /// consecutive valid records as an engine, which may lack the entries before index `from`. For
+    /// a log on RocksDB, only the first run is read. Returns the index of the last entry that the
+    /// log is known to have had.
     pub fn visit_remains(
         path: &Path,
         options: Options,
