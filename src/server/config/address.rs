@@ -52,11 +52,11 @@ impl Address {
         is_local_address(ip)
     }
 
-    /// Finds the address for a value of `advertiseAddress`. `last` is the node's IP address at its
-    /// previous start.
+    /// Resolves `field`, a value of `advertiseAddress`, to the node's advertised host and listen IP
+    /// address. `last` is the node's IP address at its previous start.
     ///
-    /// The second result is the error of a DNS name that does not resolve. The node can start at
-    /// the returned address nevertheless.
+    /// The second tuple element is an error if `field` is a DNS name that does not resolve. The
+    /// node can start at the returned address nevertheless.
     pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
         if field == AUTO {

@@ -29,11 +29,11 @@ pub struct DesiredFields {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ChangeTiming {
-    /// At once, on all nodes.
+    /// The change takes effect at once, on all nodes.
     Now,
-    /// On each node when it restarts.
+    /// The change takes effect on each node when that node restarts.
     Restart,
-    /// Not yet: the field is reserved for a later version of KAT.
+    /// The change has no effect yet: the field is reserved for a later version of KAT.
     Later,
 }
 
@@ -42,9 +42,9 @@ pub enum ChangeTiming {
 pub struct Change {
     /// The dotted path of the field.
     pub field: String,
-    /// The previous value.
+    /// The field's value before the change.
     pub from: Json,
-    /// The new value.
+    /// The field's value after the change.
     pub to: Json,
     /// The time at which the change takes effect.
     pub effect: ChangeTiming,
@@ -89,12 +89,16 @@ impl Config {
 }
 
 impl DesiredFields {
-    /// Compares the fields with the stored configuration `cluster_json`, and returns the changes
-    /// and the new configuration. `node` is the configuration of the node that compares. `refuse`
-    /// returns the reason why a field may not have its new value, or `None` to accept the value.
+    /// Compares the desired fields with the stored configuration `cluster_json`, and returns the
+    /// changes and the new configuration.
+    ///
+    /// `node` is the local node's configuration, with which the per-node fields are compared.
+    /// `refuse` gets a field's path and new value, and returns the reason to refuse the value, or
+    /// `None` to accept it.
     ///
     /// # Errors
-    /// The stored configuration cannot be read, or fields of the new configuration conflict.
+    /// Fails if the stored configuration cannot be read, if a desired field is unknown or invalid,
+    /// or if fields of the new configuration conflict.
     pub fn compare(
         &self,
         cluster_json: &str,
@@ -160,7 +164,8 @@ fn effect(field: &Field) -> ChangeTiming {
     }
 }
 
-/// Validates a field of a request, which another version of `config apply` may have sent.
+/// Validates one field of a `config apply` request, which another version of kat may have sent.
+/// Returns the field's definition and its normalized value.
 fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
     let fix = "run the command with the same binary as the node";
     let unknown =

@@ -51,7 +51,7 @@ impl ProblemKind {
 /// A span of characters within one line of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SourceSpan {
-    /// The line, from 1.
+    /// The line number, counted from 1.
     pub line: usize,
     /// The column of the first character, from 1.
     pub column: usize,

@@ -16,9 +16,9 @@ use super::value::{TypedValue, Value};
 /// The scope of a configuration field: the whole cluster or one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// The cluster: the field is stored, and the same everywhere.
+    /// A cluster-wide field: it is kept in the store, and is the same on all nodes.
     Cluster,
-    /// One node: the field is never stored.
+    /// A per-node field: it is never kept in the store.
     Node,
 }
 
@@ -193,7 +193,7 @@ impl Field {
         }
     }
 
-    /// Checks a value and returns it as it is stored and printed.
+    /// Validates a value for this field, and returns it as the JSON that is stored and printed.
     pub(super) fn read(&self, value: &Value) -> Result<Json, Problem> {
         let refused = |kind, value: &Value, ending: &str, hint: &str| {
             let what = format!("{} must be {}{ending}", self.path, self.shape.accepted_values());

@@ -15,7 +15,8 @@ pub enum Purpose {
     /// A cluster is created: cluster fields are accepted, and the cluster's name is required.
     #[default]
     Init,
-    /// A node starts: cluster fields come from the store, or its last copy.
+    /// An existing node starts: cluster fields come from the store, or from the node's saved copy
+    /// of them.
     Run,
     /// A node joins: cluster fields come from the cluster.
     Join,
@@ -28,14 +29,14 @@ pub enum Purpose {
 pub struct Override {
     /// The dotted path of the field.
     pub field: String,
-    /// The value, as typed.
+    /// The field's value, as typed on the command line.
     pub value: String,
     /// The flag that set the field, such as `--data-dir` or `--set`.
     pub flag: String,
 }
 
 impl Override {
-    /// Reads the argument of `--set`.
+    /// Parses the `field=value` argument of `--set`.
     pub fn set(argument: &str) -> Result<Self, InvalidConfig> {
         match argument.split_once('=') {
             Some((field, value)) if !field.is_empty() => {
@@ -101,7 +102,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The cluster's name and configuration, read from the store or from the node's last copy.
+/// The cluster's name and configuration, read from the store or from the node's saved copy of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredConfig {
     /// The cluster's name, from the key `/kat/config/cluster_name`.
@@ -135,7 +136,8 @@ pub struct Inputs {
     /// The per-node fields given to `init` or `join`, kept in `kat-state.json`. See
     /// [`remembered`](super::Config::remembered).
     pub remembered: Map<String, Json>,
-    /// The node name kept in `kat-state.json`, which outlives a new host name.
+    /// The node name kept in `kat-state.json`, so that the node keeps its name if the host name
+    /// changes.
     pub remembered_node_name: Option<String>,
     /// The node's IP address at its previous start, kept in `kat-state.json`. For a node that joins
     /// for the first time, the source address from which it reaches the cluster.

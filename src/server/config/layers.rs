@@ -17,7 +17,8 @@ pub(super) struct Layers<'a> {
     /// The file's name, as shown in notes.
     pub(super) file: &'a str,
     pub(super) values: Values,
-    /// The values that the file, flags or variables give for fields on which the store wins.
+    /// The values that the file, flags or variables give for fields that the stored configuration
+    /// overrides.
     pub(super) written: Values,
     pub(super) origins: BTreeMap<&'static str, Origin>,
     /// The fields with an invalid value. Later checks skip them, so an error is reported once.
@@ -46,7 +47,8 @@ impl<'a> Layers<'a> {
         field.scope == Scope::Cluster && self.inputs.stored.is_some()
     }
 
-    /// Validates a value, and overrides the field's previous value unless the field is stored.
+    /// Validates `value` and sets the field to it, unless the stored configuration overrides the
+    /// field. An invalid value is added to `problems`.
     pub(super) fn apply_value(&mut self, field: &'static Field, value: &Value, origin: Origin) {
         match field.read(value) {
             Err(mut problem) => {
@@ -84,7 +86,7 @@ impl<'a> Layers<'a> {
         }
     }
 
-    /// Adds a note, prefixed with its position in the file if it has one.
+    /// Adds a note for the operator, prefixed with the file position `place` if there is one.
     pub(super) fn note(&mut self, place: Option<SourceSpan>, note: &str) {
         let file = self.file;
         self.notes.push(match place {

@@ -167,8 +167,9 @@ impl Builder {
         Ok(value.clone())
     }
 
-    /// Pairs keys with values. As in etcd, a merge key replaces the keys before it, and the first
-    /// mapping of a merged list wins.
+    /// Pairs the alternating keys and values of a YAML mapping, and expands merge keys (`<<`). As
+    /// in etcd, merged entries override the keys before the merge key, and the first mapping of a
+    /// merged list wins.
     fn entries(&mut self, items: Vec<Value>) -> Result<Vec<Entry>, String> {
         let (mut entries, mut written) = (BTreeMap::new(), BTreeSet::new());
         let mut items = items.into_iter();

@@ -41,7 +41,7 @@ pub struct Config {
     pub node_name: String,
     /// All fields other than the cluster's name.
     pub spec: Spec,
-    /// The file that was read, `-` for standard input.
+    /// The path of the configuration file that was read, or `-` for standard input.
     pub source: Option<PathBuf>,
     /// The warnings and notes for the operator, one line each. They are not errors.
     pub notes: Vec<String>,
@@ -184,8 +184,8 @@ impl Layers<'_> {
         }
     }
 
-    /// Applies the stored fields over all other layers, and returns the fields where the file
-    /// differs.
+    /// Applies the cluster's stored fields over all other layers, and returns the fields for which
+    /// the configuration file has a different value.
     fn store(&mut self) -> Result<Vec<Difference>, Problem> {
         let Some(stored) = &self.inputs.stored else { return Ok(Vec::new()) };
         for path in read(&stored.cluster_json, &mut self.values)? {

@@ -18,7 +18,8 @@ pub(crate) const STATEFULSET_VARIABLE: &str = "KAT_STATEFULSET";
 pub(crate) const RESTORE_VARIABLE: &str = "KAT_RESTORE";
 pub(crate) const ROOT_PASSWORD_FILE_VARIABLE: &str = "KAT_ROOT_PASSWORD_FILE";
 
-/// The lowest accepted memory limit. The program and the minimum budgets need most of it.
+/// The lowest accepted memory limit, in bytes. The program itself and the minimum sizes of its
+/// caches and queues need most of that memory.
 const MEMORY_BYTES_MIN: u64 = 64_000_000;
 
 /// The settings of a member that etcd does not have. The defaults are those of drop-in and embedded
@@ -66,7 +67,7 @@ impl MemberSettings {
     /// Reads the settings from environment variables. An empty variable gives the default.
     ///
     /// # Errors
-    /// A value is invalid; the text names its variable.
+    /// Fails if a value is invalid. The error message names the variable.
     pub fn from_variables(variables: &BTreeMap<String, String>) -> Result<MemberSettings, String> {
         let archive = ARCHIVE.map(|name| variables.get(name).map_or("", |text| unquoted(text)));
         Ok(MemberSettings {
@@ -113,7 +114,7 @@ impl MemoryLimit {
     /// Creates a limit from a number of bytes; 0 gives `Auto`.
     ///
     /// # Errors
-    /// The limit is too low for a member to run.
+    /// Fails if the limit is too low for a member to run.
     pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
         match bytes {
             0 => Ok(MemoryLimit::Auto),

@@ -39,7 +39,8 @@ impl Config {
         self.origins.get(field).map_or("default".to_owned(), ToString::to_string)
     }
 
-    /// Returns the effective values as JSON. `derived` has the values chosen for unset fields.
+    /// Returns the effective configuration as JSON text. `derived` has the values that the agent
+    /// chose for unset fields, and `show_origin` adds the source of each value.
     pub fn json(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
         let mut root = json!({
             "apiVersion": API_VERSION,

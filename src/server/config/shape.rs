@@ -41,7 +41,7 @@ pub(super) enum Shape {
     Advertise,
     /// An absolute path.
     Path,
-    /// A log level, or a list of them.
+    /// A log level, or a list of per-module log levels.
     Level,
     /// A list of size quotas for key prefixes.
     Quotas,

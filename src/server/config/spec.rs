@@ -172,7 +172,8 @@ impl Spec {
         nested(&self.values, |field| is_shared(field) && !is_left_out(field)).to_string()
     }
 
-    /// Returns the settings of the node's member.
+    /// Returns the kat-specific settings of the node's member: archive, repair, prefix quotas and
+    /// memory limit.
     #[doc(hidden)]
     pub fn member_settings(&self) -> MemberSettings {
         const CHECKED: &str = "the table of fields has checked the value";

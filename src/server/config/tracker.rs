@@ -27,16 +27,18 @@ pub struct AddressTracker {
     is_auto: bool,
     /// The value of `advertiseAddress`, if it is an IP address.
     fixed: Option<IpAddr>,
-    /// The first address that was lost and has not come back.
+    /// The first IP address that the node lost, until the machine has that address again.
     lost: Option<IpAddr>,
-    /// The last address of the node that the machine had, and its interface if that is known.
+    /// The node's IP address when it was last seen on this machine, and the index of its interface
+    /// if known.
     seen: Option<(IpAddr, Option<u32>)>,
     misses: u32,
 }
 
 impl AddressTracker {
-    /// Creates a tracker from the address of this start, and `last`, the address of the previous
-    /// start. Call it before the store is opened, because the network can change meanwhile.
+    /// Creates a tracker for the address in `config`. `last` is the node's IP address at its
+    /// previous start. Call this before the store is opened, because the network can change
+    /// meanwhile.
     pub fn new(config: &Config, last: Option<IpAddr>) -> AddressTracker {
         let (field, now) = (&config.spec.advertise_address, config.address.ip);
         let (is_auto, fixed) = (field == AUTO, field.parse().ok());
@@ -50,9 +52,9 @@ impl AddressTracker {
         tracker
     }
 
-    /// Returns the address to which the node should move now, if any. `others` are the URLs of the
-    /// other members, and `is_unreached` says that they cannot connect to this node. Blocks if one
-    /// of the URLs has a DNS name.
+    /// Returns the address to which the node should move from its current address `now`, or `None`
+    /// to stay. `others` are the URLs of the other members, and `is_unreached` is true if they
+    /// cannot connect to this node. Blocks if one of the URLs has a DNS name.
     pub fn check(
         &mut self,
         now: &Address,

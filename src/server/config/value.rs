@@ -38,7 +38,7 @@ pub(crate) struct Entry {
 pub(crate) enum TypedValue<'a> {
     Nothing,
     Bool,
-    /// An integer. One that does not fit becomes `i128::MAX`.
+    /// An integer. An integer that overflows `i128` becomes `i128::MAX`.
     Whole(i128),
     Number,
     Text(&'a str),

@@ -174,7 +174,8 @@ fn syntax(place: SourceSpan, what: &str, hint: &str) -> Problem {
     Problem::new(ProblemKind::SYNTAX, what, fix).at(place, hint)
 }
 
-/// Converts a parser span to a `SourceSpan`: the span's first line, never past that line's end.
+/// Converts a YAML parser span to a `SourceSpan`. A span of several lines is cut off at the end of
+/// its first line.
 fn place_of(start: Marker, end: Marker, lines: &[&str]) -> SourceSpan {
     let line = start.line().clamp(1, lines.len());
     let length = lines[line - 1].chars().count();
