@@ -15,8 +15,8 @@ const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
 /// The pause between two attempts to resolve a host name.
 const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Returns the sorted URLs that `flag` advertises. If the flag has its default, on `localhost`, and
-/// the member listens on `0.0.0.0`, the URL has the source address of the default route instead.
+/// Returns the sorted URLs of the advertise flag `flag`. If `flag` has its `localhost` default and
+/// `listen_flag` listens on `0.0.0.0`, the URL has the source address of the default route instead.
 pub(super) fn advertised_urls(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
     let given = sorted(urls(flags.text(flag)));
     let default = find(flag).expect("the flag is in the table").default;

@@ -97,8 +97,9 @@ impl Bootstrap {
         self.srv.is_some() || self.members.len() > 1
     }
 
-    /// Like [`Bootstrap::origin`], but a member that has lost its data is replaced by a new member.
-    /// Waits for the other members, and serves the standby endpoints on `sockets` meanwhile.
+    /// Like [`Bootstrap::origin`], but if this member has lost its data, it replaces its old ID in
+    /// the cluster by a new member ID. Waits for the other members, and meanwhile serves health and
+    /// status requests (the standby server) on `sockets`.
     pub(super) async fn origin_or_successor(
         mut self,
         transport: &Transport,
@@ -177,8 +178,9 @@ impl Bootstrap {
         }
     }
 
-    /// Returns the member lists of the peers that respond, and their cluster if it is in the
-    /// compatible phase. Fails if a peer runs a version of stock etcd that kat cannot mix with.
+    /// Returns the member lists of the peers that respond. The second element is `Some` if their
+    /// cluster is in the compatible phase of a migration from etcd. Fails if a peer runs a version
+    /// of stock etcd that cannot be in one cluster with kat.
     async fn query_peers(
         &self,
         transport: &Transport,
@@ -248,7 +250,8 @@ impl Bootstrap {
         }
     }
 
-    /// Finds this member in a member list, which must match the members of the flags one to one.
+    /// Finds this member in the member list `cluster`. Fails unless that list matches the members
+    /// of `--initial-cluster` one to one.
     ///
     /// Equal URLs are paired first. Only the remaining URLs are compared by resolved address,
     /// because a stale DNS record can give a new member the address of a running member.
@@ -314,7 +317,8 @@ fn format_initial_cluster(members: &NamedMembers) -> String {
     pairs.map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// Whether a member has ever served clients, which its published client URLs show.
+/// Whether the member `id` has ever served clients, that is, has published client URLs in the
+/// member list.
 fn has_served(cluster: &MemberList, id: MemberId) -> bool {
     cluster.members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
 }

@@ -78,8 +78,9 @@ impl Discovery {
         Ok(Some(Discovery { token, endpoints, options, tls }))
     }
 
-    /// Registers a member, given as `name=url`, and waits for the other members. Returns all
-    /// initial members, in the form of `--initial-cluster`.
+    /// Registers this member with the discovery service under its ID `own`, and waits for the other
+    /// members. `member` is its `name=url` list. Returns all initial members, in the form of
+    /// `--initial-cluster`.
     pub(super) async fn join(&self, own: MemberId, member: &str) -> Result<String, Report> {
         let fix = "write the cluster size under a new token, and start all members with it";
         let refused = |why: String| {
@@ -99,7 +100,8 @@ impl Discovery {
         }
     }
 
-    /// Creates a gRPC channel to each endpoint. Certificates are loaded only if one uses TLS.
+    /// Creates a gRPC channel to each endpoint of the discovery service. Certificates are loaded
+    /// only if an endpoint uses TLS.
     fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
         let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));

@@ -23,7 +23,7 @@ pub(super) struct SrvDomain {
 /// An SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// The target without its final dot, and the port.
+    /// The record's target host, without its final dot, and its port.
     pub(super) endpoint: Endpoint,
     /// The record's priority. Clients prefer the lowest value.
     pub(super) priority: u16,
@@ -32,7 +32,8 @@ pub(super) struct Record {
 }
 
 impl SrvDomain {
-    /// Returns the DNS name of a service such as `etcd-server`.
+    /// Returns the DNS name under which the SRV records of a service such as `etcd-server` are
+    /// published.
     pub(super) fn service_name(&self, service: &str, is_secure: bool) -> String {
         let ssl = if is_secure { "-ssl" } else { "" };
         let dash = if self.suffix.is_empty() { "" } else { "-" };

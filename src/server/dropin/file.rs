@@ -79,13 +79,14 @@ const EMPTY_IS_DEFAULT: &[&str] = &[
     "host-whitelist",
 ];
 
-/// A key that restricts access and has no flag. A file that gives it a value is refused.
+/// A configuration file key that kat does not support. It restricts access, so a file that gives it
+/// a value is refused instead of being accepted without effect.
 const UNSUPPORTED_KEY: &str = "client-transport-security.allowed-cn";
 
 /// The settings of an etcd configuration file, and the warnings to log about the file.
 #[derive(Debug, Default)]
 pub(super) struct FileSettings {
-    /// The values, by flag.
+    /// The values that the file sets, by flag name.
     pub(super) given: BTreeMap<&'static str, String>,
     pub(super) warnings: Vec<String>,
     /// The keys that correspond to no flag.
@@ -228,7 +229,8 @@ fn validated_value(flag: &Flag, key: &str, value: &Value) -> Result<Option<Strin
     Ok(Some(normalized(flag, &text)))
 }
 
-/// Writes a value in the syntax of its flag; `None` if the default stays.
+/// Converts a YAML value to the command-line syntax of `flag`. Returns `None` if the flag keeps its
+/// default.
 fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
     let text = value.plain_text();
     Some(match (value.meaning(), flag.kind, whole_number(text)) {

@@ -225,7 +225,8 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("version", Bool, "false", Works, "Print the version and exit."),
 ];
 
-/// Flags of etcd 3.4 to 3.6 that 3.7 has dropped. A takeover starts with the old command line.
+/// Flags of etcd 3.4 to 3.6 that 3.7 has dropped. kat knows them because its first start on etcd's
+/// data directory uses the old command line.
 #[rustfmt::skip]
 const DROPPED_FLAGS: &[Flag] = &[
     flag("debug", Bool, "false", HasNone, "Of etcd 3.4; use --log-level=debug."),
@@ -263,7 +264,7 @@ pub(super) enum GateStage {
     Beta,
 }
 
-/// A feature gate.
+/// An etcd feature gate: its name in `--feature-gates`, and its maturity stage.
 #[derive(Debug)]
 pub(super) struct Gate {
     pub(super) name: &'static str,
@@ -289,7 +290,7 @@ pub(super) const GATES: &[Gate] = &[
     gate("TxnModeWriteWithSharedBuffer", GateStage::Beta),
 ];
 
-/// Gates that are accepted and change nothing.
+/// The names of the etcd feature gates that kat accepts, but that have no effect.
 pub(super) const GATES_WITHOUT_EFFECT: &[&str] = &[
     "FastLeaseKeepAlive",
     "PriorityRequest",
@@ -302,7 +303,7 @@ pub(super) const ALL_ALPHA: &str = "AllAlpha";
 /// The feature gate that sets all beta gates, which are on by default.
 pub(super) const ALL_BETA: &str = "AllBeta";
 
-/// Flags of etcd 3.5 and 3.6 that are feature gates now.
+/// Flags of etcd 3.5 and 3.6, each with the name of the feature gate that has replaced it.
 pub(super) const FLAGS_REPLACED_BY_GATES: &[(&str, &str)] = &[
     ("experimental-initial-corrupt-check", "InitialCorruptCheck"),
     ("experimental-compact-hash-check-enabled", "CompactHashCheck"),
@@ -313,7 +314,7 @@ pub(super) const FLAGS_REPLACED_BY_GATES: &[(&str, &str)] = &[
     ("experimental-set-member-localaddr", "SetMemberLocalAddr"),
 ];
 
-/// Returns the flags of all supported versions.
+/// Returns the flags of all supported etcd versions, 3.4 to 3.7.
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(DROPPED_FLAGS)
 }

@@ -94,7 +94,8 @@ fn refused(kind: &str, address: &Address, why: &io::Error) -> Report {
     Report { exit: 1, ..report.because(format!("listen {network} {address}: bind: {why}")) }
 }
 
-/// Logs that clients are served. Scripts that start an etcd wait for these lines.
+/// Logs etcd's "ready to serve client requests" lines for each listener. Scripts that start an etcd
+/// wait for these lines.
 pub(super) fn log_ready(clients: &[Listener]) {
     for listener in clients {
         let address = listener.place();

@@ -20,7 +20,7 @@ const STREAMS: [&str; 4] = ["default", "stderr", "stdout", JOURNAL];
 /// Starts logging as the log flags specify, so that errors in other flags can be logged.
 ///
 /// # Errors
-/// A value is invalid, or an output cannot be opened.
+/// Fails if a log flag has an invalid value, or a log output cannot be opened.
 pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
     let level = match flags.text("log-level") {
         level @ ("debug" | "info" | "warn" | "error") => level,

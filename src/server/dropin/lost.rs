@@ -23,19 +23,22 @@ use kat_wire::transport::Program;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The member list that a peer reports, and how that peer's cluster began.
+/// The member list that a peer reports, and how the peer's cluster relates to this empty member.
 struct PeerCluster {
     list: MemberList,
-    /// Whether the cluster was restored from a snapshot, which a member without data lacks.
+    /// Whether the peer's cluster was restored from a snapshot. An empty member lacks that
+    /// snapshot's data.
     is_restored: bool,
-    /// Whether this member, as an initial member, would bootstrap a second cluster beside the
-    /// peer's.
+    /// Whether the peer's cluster differs from the cluster that this member's flags would
+    /// bootstrap: it has another ID, or was restored.
     is_foreign: bool,
 }
 
-/// Waits until a peer reports its member list, or all initial members are empty. If this member has
-/// lost its data, returns that list and this member's old ID; otherwise `None`. `founds` is the ID
-/// of the cluster that this member would bootstrap, or `None` if it joins.
+/// Detects whether this member, whose data directory is empty, has been a member before and lost
+/// its data. If so, returns a peer's member list and this member's old ID; otherwise `None`.
+///
+/// Waits until a peer reports its member list, or all initial members report that they are empty.
+/// `founds` is the ID of the cluster that this member would bootstrap, or `None` if it joins.
 pub(super) async fn find_lost_member(
     transport: &Transport,
     repairs: &Repairer,
@@ -94,7 +97,8 @@ pub(super) async fn find_lost_member(
     }
 }
 
-/// Returns the member that an operator has added for these peer URLs, if it has never started.
+/// Returns the ID of the member that an operator has added with `peer_urls`, if that member has
+/// never started.
 pub(super) fn unstarted_member_id(list: &MemberList, peer_urls: &[String]) -> Option<MemberId> {
     let unstarted =
         list.members.iter().filter(|it| it.name.is_empty() && it.client_ur_ls.is_empty());
@@ -121,9 +125,10 @@ async fn query_peer_cluster(
     Some(PeerCluster { is_foreign: is_restored || list.cluster != founds, is_restored, list })
 }
 
-/// Returns whether a listed member is this member, and has served clients, is being replaced, or
-/// should have been restored. A member that an operator has added has no name before its first
-/// start.
+/// Returns whether the listed `member` has this member's `name` and a URL in `peer_urls`, and
+/// should have data: it has served clients, is a learner that replaces a lost member, or belongs to
+/// a restored cluster. A member that an operator has added has no name before its first start, so
+/// it does not match.
 fn is_lost(member: &Member, name: &str, peer_urls: &[String], is_restored: bool) -> bool {
     member.name == name
         && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))

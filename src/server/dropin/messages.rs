@@ -22,7 +22,7 @@ const DEPRECATED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Logs why the flags are refused.
+/// Logs a flag error as etcd's "failed to verify flags" line.
 pub fn log_refusal(error: &FlagError) {
     // This has no effect if `start_log` has already started the log.
     log::write_to(vec![Output::Stderr], LineFormat::Etcd, log::filter("info"));
@@ -136,7 +136,7 @@ pub(super) fn log_removal() {
     tracing::warn!(fix = Exclusion::Removed.fix(), "this data-dir cannot rejoin the cluster");
 }
 
-/// Logs that the server stops, or has stopped.
+/// Logs the shutdown message `text` with the member's name, data directory and advertised URLs.
 pub(super) fn log_end(settings: &Settings, text: &str) {
     tracing::info!(
         name = settings.name.as_str(),

@@ -136,7 +136,7 @@ fn write_member(
     }
 }
 
-/// Opens the member of a data directory that has one.
+/// Opens the existing member in the data directory.
 fn open_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
     let (data_dir, api) = (&settings.data_dir, settings.api.clone());
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
@@ -156,9 +156,12 @@ async fn lock(settings: &Settings) -> Result<Lock, Report> {
     Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
 }
 
-/// Checks the data directory of a stock etcd and its cluster. Returns the takeover plan and whether
-/// the member starts in the compatible phase, or `None` if the directory is not etcd's. A pod calls
-/// `stand_by` before it waits for other members.
+/// Plans the takeover of stock etcd's data directory, after checking the directory and the cluster.
+/// Returns the plan and whether the member starts in the compatible phase of the migration, or
+/// `None` if the directory is not etcd's.
+///
+/// A StatefulSet pod may have to wait for other members. It first calls `stand_by`, which starts
+/// the standby server for health probes.
 async fn plan_takeover(
     settings: &Settings,
     repairs: &Repairs,
@@ -201,9 +204,9 @@ fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// Refuses to bootstrap over an existing archive, unless another member of this cluster runs and
-/// may have written it. The archive is listed before the peers are queried, so that no member
-/// starts unnoticed in between.
+/// Refuses to bootstrap a new cluster if its archive (continuous backup) already has data, unless
+/// another running member of this cluster may have written that data. The archive is listed before
+/// the peers are queried, so that no member starts unnoticed in between.
 async fn refuse_old_archive(
     settings: &Settings,
     origin: &Origin,

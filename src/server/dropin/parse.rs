@@ -31,7 +31,7 @@ const IMAGE_VERSION: &str = "ETCD_VERSION";
 /// A message about the flags. It is logged later, because logging starts after flag parsing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Note {
-    /// A warning.
+    /// The text of a warning about a flag, a variable or the configuration file.
     Warning(String),
     /// An environment variable that set a flag: its name and value.
     Used(String, String),
@@ -60,7 +60,7 @@ impl Flags {
     /// Parses the arguments after the program's name.
     ///
     /// # Errors
-    /// A flag is unknown, a value is invalid, or an argument is no flag.
+    /// Fails if a flag is unknown, a value is invalid, or an argument is not a flag.
     pub fn parse(arguments: &[String]) -> Result<Flags, FlagError> {
         let mut flags = Flags::default();
         let mut rest = arguments.iter();
@@ -93,10 +93,11 @@ impl Flags {
         Ok(flags)
     }
 
-    /// Adds the `ETCD_*` environment variables, or replaces all flags by the configuration file.
+    /// Adds the flags that `ETCD_*` environment variables set. If a configuration file is named,
+    /// its settings replace all flags instead.
     ///
     /// # Errors
-    /// The file or a variable is invalid, or a flag was given twice: as an argument and as a
+    /// Fails if the file or a variable is invalid, or if a flag is set both by an argument and by a
     /// variable.
     pub fn complete(mut self, environment: &BTreeMap<String, String>) -> Result<Flags, FlagError> {
         for name in MemberSettings::VARIABLES {
@@ -190,8 +191,8 @@ impl Flags {
         Ok(())
     }
 
-    /// Handles a flag that etcd 3.7 has removed or made a feature gate. Returns `false` for other
-    /// names.
+    /// Handles a flag that etcd 3.7 has removed or made a feature gate: adds a warning, and sets
+    /// the gate if there is one. Returns `false` if `name` is not such a flag.
     fn take_removed(&mut self, name: &str, value: Option<&str>) -> bool {
         if IGNORED_OLD_FLAGS.contains(&name) {
             self.warn(format!("--{name} has no effect any more"));
@@ -231,7 +232,8 @@ impl Flags {
         self.given.insert(flag.name, value);
     }
 
-    /// Returns whether a flag was given.
+    /// Returns whether the flag `name` was set by an argument, a variable or the configuration
+    /// file.
     pub(super) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }

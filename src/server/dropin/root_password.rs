@@ -38,8 +38,9 @@ pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String
     })
 }
 
-/// Sets the new root password whenever the password file changes, as a Kubernetes Secret does under
-/// a running pod. Never returns.
+/// Polls the root password file, and sets the root password whenever the file's differs from
+/// `known`, the last password read. A mounted Kubernetes Secret can change while the pod runs.
+/// Never returns.
 pub(super) async fn watch_password_file(
     member: &Member,
     variables: &BTreeMap<String, String>,

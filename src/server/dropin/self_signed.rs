@@ -22,7 +22,7 @@ pub(super) type CertAndKeyPaths = (PathBuf, PathBuf);
 
 /// The hosts, lifetime and key usage of a self-signed certificate.
 pub(super) struct CertificateSpec<'a> {
-    /// Names and addresses of the member.
+    /// The member's DNS names and IP addresses, which become the subject alternative names.
     pub(super) hosts: Vec<&'a str>,
     /// The certificate's lifetime, in years.
     pub(super) years: i64,
@@ -30,7 +30,8 @@ pub(super) struct CertificateSpec<'a> {
     pub(super) is_for_clients: bool,
 }
 
-/// Finds the certificate in a directory, or makes one.
+/// Returns the paths of the self-signed certificate and key in `directory`, and generates both
+/// first if either is missing.
 pub(super) fn find_or_make(
     directory: &Path,
     purpose: &CertificateSpec<'_>,

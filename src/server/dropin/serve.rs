@@ -77,7 +77,8 @@ async fn run(settings: &Settings) -> Result<ProcessExit, Report> {
     Ok(if was_removed? { ProcessExit::Removed } else { last_signal(&stop) })
 }
 
-/// Creates the automatic repair state for one run of a member, from its settings.
+/// Creates the state of automatic repair for one run of a member. `owns_process` is true if the
+/// member may restart its process for a repair.
 pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
     // The operator has declared the other members lost; a restart would remove them again.
     let is_forced = settings.replica.force_new_cluster;
@@ -114,7 +115,7 @@ pub(crate) enum MemberStage<'a> {
     Serving,
     /// The member begins to stop.
     Stopping,
-    /// The member begins to stop for a repair, and will be run again.
+    /// The member begins to stop for a repair, after which the caller runs it again.
     Closing,
 }
 

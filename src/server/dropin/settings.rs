@@ -51,7 +51,7 @@ pub struct Settings {
     /// Whether the store's hash is compared with the peers' before the member connects to them (the
     /// feature gate `InitialCorruptCheck`).
     pub(super) checks_at_start: bool,
-    /// A warning about `--auth-token`.
+    /// A warning to log at startup about the value of `--auth-token`, if any.
     pub(super) token_warning: Option<String>,
     /// The parsed flags, for the log and for settings without a field here.
     pub(super) flags: Flags,
@@ -73,7 +73,7 @@ impl Settings {
     /// Validates the flags and converts them to settings.
     ///
     /// # Errors
-    /// A flag is not supported, or flags contradict each other.
+    /// Fails if a flag is not supported, or if flags contradict each other.
     pub fn from_flags(flags: &Flags) -> Result<Settings, FlagError> {
         let name = flags.text("name").to_owned();
         let data_dir = match flags.text("data-dir") {
@@ -161,7 +161,8 @@ impl Urls {
     }
 }
 
-/// Refuses settings of older releases for a member without data. A takeover accepts them.
+/// Refuses the flags that need etcd's v2 API. Only a member without data is checked: a takeover of
+/// etcd's data directory accepts them.
 fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
     if flags.text("v2-deprecation") == "not-yet" {
         // etcd's text and exit codes: its end-to-end tests look for them.

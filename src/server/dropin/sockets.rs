@@ -11,7 +11,8 @@ use super::flag_error::FlagError;
 /// The listen backlog: connections that may wait to be accepted. The kernel may lower it.
 const LISTEN_BACKLOG: u32 = 4096;
 
-/// Normalizes an address, so that all addresses of the same socket are equal.
+/// Normalizes a socket address for comparison: `0.0.0.0` becomes `::`, and an IPv4-mapped IPv6
+/// address becomes IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         ip if ip.is_unspecified() => (Ipv6Addr::UNSPECIFIED, address.port()).into(),

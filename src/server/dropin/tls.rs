@@ -20,7 +20,7 @@ pub(super) struct TlsSettings {
 /// The TLS settings of either the client listeners or the peer listeners.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSide {
-    /// `client` or `peer`.
+    /// The side that these settings are for, as named in flags and messages: `client` or `peer`.
     name: &'static str,
     /// The prefix of this side's flags: empty, or `peer-`.
     prefix: &'static str,
@@ -115,15 +115,17 @@ impl TlsSide {
         self.is_auto || !self.options.cert_file.as_os_str().is_empty()
     }
 
-    /// Requires the domain of SRV discovery in the certificates of other members, unless there
-    /// is a CA file. The system's CAs vouch for any host that a forged record could name.
+    /// Requires the certificates of other members to be valid for the SRV discovery `domain`,
+    /// unless a CA file is set. The system's CAs would vouch for any host that a forged SRV record
+    /// could name.
     pub(super) fn require_domain(&mut self, domain: &str) {
         if self.options.ca_file.is_none() && !domain.is_empty() {
             self.server_name = Some(domain.trim_end_matches('.').to_owned());
         }
     }
 
-    /// Loads the certificate if one of the URLs to listen on needs it.
+    /// Loads the TLS configuration of the listeners. Returns `None` if none of the listen `urls`
+    /// uses TLS.
     pub(super) fn load(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<Tls>, Report> {
         let options = self.prepare(data_dir, urls)?;
         Ok(options.map(Tls::new).transpose().map_err(FlagError::new)?)
@@ -203,7 +205,8 @@ impl TlsSide {
         })
     }
 
-    /// Makes a certificate for the hosts of all URLs, unless an earlier start has made it.
+    /// Generates a self-signed certificate for the hosts of all `urls`, unless an earlier start has
+    /// done so. Returns the paths of the certificate and its key.
     fn make_certificate(
         &self,
         data_dir: &Path,

@@ -43,7 +43,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Splits a list of URLs.
+/// Splits a comma-separated list of URLs, and skips empty items.
 pub(super) fn urls(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|url| !url.is_empty())
 }
@@ -73,8 +73,9 @@ pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
     some.len() == others.len() && (sorted(some) == sorted(others) || resolve_alike())
 }
 
-/// Resolves a URL for comparison: returns it with the host's first address, and with the host's
-/// first IPv4 address.
+/// Resolves a URL's host, so that URLs can be compared by address. Returns the URL once with the
+/// host's first address, and once with its first IPv4 address. The list is empty for an invalid
+/// URL.
 pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
     let Ok(endpoint) = parse(url) else { return Ok(Vec::new()) };
     let Socket::Tcp(host, port) = &endpoint.socket else { return Ok(vec![endpoint]) };
@@ -101,7 +102,7 @@ pub(super) fn client_url(endpoint: &str, has_tls: bool) -> String {
     format!("{}://{}", scheme.to_ascii_lowercase(), authority(rest))
 }
 
-/// Returns `host:port` of what follows the scheme of a URL.
+/// Returns the `host:port` part of `rest`, which is a URL without its `scheme://`.
 pub(super) fn authority(rest: &str) -> &str {
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     authority.rsplit('@').next().unwrap_or_default()

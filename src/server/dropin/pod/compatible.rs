@@ -23,8 +23,9 @@ use kat_wire::transport::{Program, check_stock_version};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes one attempt to join a cluster in the compatible phase, as a learner unless an operator has
-/// added the pod. The inner error is the reason to wait and retry.
+/// Makes one attempt to join a cluster whose migration from etcd is unfinished (the compatible
+/// phase). The pod joins as a learner, unless an operator has added it as a voter.
+/// `Ok(Err(reason))` means that the caller must wait and retry.
 pub(super) async fn join(
     settings: &Settings,
     set: &StatefulSet,

@@ -22,8 +22,8 @@ use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
 use kat_proto::paths::with_suffix;
 use kat_upkeep::WaitReason;
 
-/// Restores the only member of a new cluster. The inner error means that the pod must wait for a
-/// snapshot to be uploaded.
+/// Creates the first member of a new cluster from the archive or snapshot that `restore` names.
+/// `Ok(Err(reason))` means that the pod must wait for a snapshot to be uploaded.
 pub(super) async fn create(
     settings: &Settings,
     pod: &Pod,

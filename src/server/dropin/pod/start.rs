@@ -11,8 +11,10 @@ use kat_upkeep::scale::{self, StartMode};
 use kat_upkeep::{Network, WaitReason};
 use kat_wire::api::Transport;
 
-/// Waits until the pod may bootstrap or join, and serves the standby endpoints on `sockets`
-/// meanwhile. Returns `None` if the data directory has a member by then. The caller holds the
+/// Waits until the pod may bootstrap or join a cluster, and returns the IDs and initial members
+/// with which its member is created. Returns `None` if the data directory has a member by then.
+///
+/// The standby server answers health probes on `sockets` meanwhile. The caller holds the data
 /// directory's lock.
 pub(crate) async fn origin(
     settings: &Settings,
@@ -53,9 +55,9 @@ pub(crate) async fn origin(
     }
 }
 
-/// Checks whether a pod may take over etcd's data now; the inner error is the reason to wait.
-/// Unresponsive members may run a version that cannot mix with kat, and a roll-out would go on to
-/// stop them.
+/// Checks whether a pod may take over etcd's data directory now. `Ok(Err(reason))` means that the
+/// pod must wait: unresponsive members may run an etcd version that cannot be in one cluster with
+/// kat, and the StatefulSet's roll-out would go on to stop them.
 pub(crate) async fn check_takeover(
     pod: &Pod,
     plan: &TakeoverPlan,

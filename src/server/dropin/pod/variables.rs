@@ -30,7 +30,7 @@ pub(crate) struct Pod {
 pub(super) enum RestoreSource {
     /// A point in the archive, and the text of `KAT_RESTORE` that names the point.
     Archive(RestoreTarget, String),
-    /// A snapshot on a volume.
+    /// The path of a snapshot file on a volume of the pod.
     File(PathBuf),
     /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOADED_SNAPSHOT_FILE`].
     Upload,
@@ -83,11 +83,11 @@ impl Pod {
     }
 }
 
-/// Returns the etcdctl options, by flag name, that connect to the member of the pod with this
-/// environment. The list is empty outside a pod.
+/// Returns the etcdctl options, by flag name, with which a command in a StatefulSet pod connects to
+/// that pod's member. The list is empty if `environment` is not that of such a pod.
 ///
 /// # Errors
-/// The root password cannot be read.
+/// Fails if the root password file cannot be read.
 pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, String)>, Report> {
     let flag = |name: &str| {
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
@@ -108,7 +108,8 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
 /// Returns the path at which a pod expects an uploaded snapshot; `None` outside a pod.
 ///
 /// # Errors
-/// The pod does not wait for a snapshot, and this is no dry run.
+/// Fails if the pod is not waiting for a snapshot or is not the first pod, unless `is_dry_run` is
+/// set.
 #[doc(hidden)]
 pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<PathBuf>, Report> {
     let (Some(set), Some(data_dir)) = (

@@ -18,10 +18,10 @@ const COMMON_FLAGS: &[(&str, &str)] = &[
     ("discovery-srv-name", ""),
 ];
 
-/// The flags of the gateway.
+/// The flags that only `etcd gateway` has, with their defaults.
 const GATEWAY_FLAGS: &[(&str, &str)] = &[("retry-delay", "1m0s")];
 
-/// The flags of the gRPC proxy.
+/// The flags that only `etcd grpc-proxy` has, with their defaults.
 const GRPC_PROXY_FLAGS: &[(&str, &str)] = &[
     ("endpoints-auto-sync-interval", "0s"),
     ("advertise-client-url", "127.0.0.1:23790"),
@@ -39,18 +39,18 @@ const GRPC_PROXY_FLAGS: &[(&str, &str)] = &[
     ("tls-max-version", ""),
 ];
 
-/// A flag of the gRPC proxy that needs no value.
+/// The gRPC proxy's boolean flag that turns off verification of the members' TLS certificates.
 const SKIP_VERIFY: &str = "insecure-skip-tls-verify";
 
-/// A flag of both proxies that needs no value.
+/// The boolean flag of both proxies that allows endpoints without TLS from SRV records.
 const INSECURE_DISCOVERY: &str = "insecure-discovery";
 
-/// The flags of a proxy that need no value.
+/// Returns the names of a proxy's boolean flags, which need no value.
 fn switches(proxy: &str) -> &'static [&'static str] {
     if proxy == "gateway" { &[INSECURE_DISCOVERY] } else { &[INSECURE_DISCOVERY, SKIP_VERIFY] }
 }
 
-/// The flags of a proxy that take a value.
+/// Returns the names and defaults of a proxy's flags that take a value.
 fn value_flags(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     COMMON_FLAGS.iter().chain(if proxy == "gateway" { GATEWAY_FLAGS } else { GRPC_PROXY_FLAGS })
 }
@@ -147,7 +147,7 @@ impl ProxyFlags {
         boolean(self.text(INSECURE_DISCOVERY)) == Some(true)
     }
 
-    /// Whether the certificates of members are not checked.
+    /// Whether verification of the members' TLS certificates is off (`--insecure-skip-tls-verify`).
     pub(super) fn trusts_all(&self) -> bool {
         self.text(SKIP_VERIFY) == "true"
     }

@@ -40,7 +40,7 @@ struct Endpoints {
 
 struct Endpoint {
     address: String,
-    /// The address with the scheme that it was given, if any.
+    /// The endpoint's `host:port`, preceded by its scheme if it was given as a URL.
     url: String,
     host: String,
     port: u16,
@@ -49,7 +49,8 @@ struct Endpoint {
     failed: Mutex<Option<Instant>>,
 }
 
-/// Forwards connections. Returns only with an error.
+/// Runs `etcd gateway`: accepts TCP connections and forwards them to the members. Returns only with
+/// an error.
 pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     let all: Result<_, _> = match &discover(flags).await?[..] {
         [] => flags.list("endpoints").iter().map(|url| Endpoint::parse(url)).collect(),
@@ -163,8 +164,9 @@ impl Endpoints {
     }
 }
 
-/// Picks one of the endpoints in proportion to its weight; `None` if they have no weights. Steps
-/// of the golden ratio spread consecutive turns evenly over the total.
+/// Returns the index of an endpoint, chosen in proportion to its SRV weight, or `None` if all
+/// weights are 0. `turn` is the connection counter; multiplying it by the golden ratio spreads
+/// consecutive connections evenly over the total weight.
 fn by_weight(endpoints: &[&Endpoint], turn: usize) -> Option<usize> {
     let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
     let fraction = (turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;

@@ -23,14 +23,15 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// Forwards calls until `stop`. Open calls then have a second to finish.
+    /// Forwards gRPC calls until `stop` is cancelled. Calls in flight then have one second to
+    /// finish.
     pub(super) async fn serve(self, stop: &CancellationToken) {
         notify(&[NotifyState::Ready]);
         serve_proxy_as(self.listener, self.upstream, self.advertised, stop.clone()).await;
     }
 }
 
-/// Finds the members, and binds the port.
+/// Creates the gRPC proxy from its flags: finds the members' endpoints, and binds the listen port.
 pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
     let advertised = advertised(flags)?;
     if let Some(cert) = flags.path("cert") {

@@ -17,7 +17,8 @@ use kat_wire::api::dial;
 /// How long a discovered endpoint may take to accept a connection.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);
 
-/// Returns the records that the proxy uses instead of `--endpoints`, if there are any.
+/// Looks up the SRV records that the proxy uses instead of `--endpoints`. The list is empty without
+/// `--discovery-srv`, or if no record is usable.
 pub(super) async fn discover(flags: &ProxyFlags) -> Result<Vec<Record>, FlagError> {
     let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
     if name.is_empty() {

@@ -28,7 +28,7 @@ pub fn proxy_help(arguments: &[String]) -> Option<String> {
 /// Runs a proxy, and handles no signals. Returns only with an error.
 ///
 /// # Errors
-/// A flag cannot be used, or the port is taken.
+/// Fails if a flag is invalid, or the listen port is in use.
 pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
     run(arguments, &CancellationToken::new()).await?;
     Err(FlagError::new("the proxy has stopped"))
