@@ -42,7 +42,8 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Serves `https` URLs with a certificate and its key.
+    /// Creates TLS settings from the PEM files of a certificate and its key, with which `https`
+    /// URLs are served.
     pub fn new(cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Tls {
         Tls { cert_file: cert_file.into(), key_file: key_file.into(), ca_file: None }
     }
@@ -142,11 +143,12 @@ impl Builder {
         self
     }
 
-    /// Scales the cluster with `replicas` of the StatefulSet `name`, in place of an initial
-    /// cluster. The member needs the name of its pod, and a peer URL whose host begins with that
-    /// name. This implies [`Repair::Replace`]. Without data, [`Builder::start`] waits until the
-    /// member may bootstrap or join. If a scale-down drops the pod, a stop waits for the member's
-    /// removal.
+    /// Scales the cluster with `replicas` of the StatefulSet `name`, instead of using an initial
+    /// cluster. This implies [`Repair::Replace`].
+    ///
+    /// The member's name must be that of its pod, and the host of its peer URL must begin with that
+    /// name. If the member has no data, [`Builder::start`] waits until it may bootstrap or join. If
+    /// a scale-down drops the pod, stopping the member waits until it is removed from the cluster.
     pub fn stateful_set(mut self, name: impl Into<String>) -> Builder {
         self.stateful_set = Some(name.into());
         self
@@ -185,8 +187,8 @@ impl Builder {
     /// repair, and [`Server::ready`] returns the repair's result.
     ///
     /// # Errors
-    /// An option is invalid, a port is taken, the data directory is damaged or in use, or the
-    /// cluster refuses the member.
+    /// Fails if an option is invalid, a port is in use, the data directory is damaged or in use, or
+    /// the cluster refuses the member.
     pub async fn start(self) -> Result<Server, Failure> {
         let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
         let settings = self.settings()?;

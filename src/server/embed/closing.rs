@@ -36,7 +36,7 @@ pub(super) struct DataDirClaim {
     data_dir: PathBuf,
     /// Cancelled when the host program has dropped or stopped the member's handle.
     pub(super) dropped: CancellationToken,
-    /// Cancelled when the member is to stop.
+    /// Cancelled to make the member stop.
     pub(super) stop: CancellationToken,
     /// The host program's watches and sessions, which end before the member stops.
     pub(super) scope: Scope,

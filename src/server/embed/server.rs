@@ -83,7 +83,7 @@ impl Server {
     /// while too few members run, and during a repair.
     ///
     /// # Errors
-    /// The member has stopped. The error is the one that [`Server::stopped`] returns.
+    /// Fails if the member has stopped, with the error that [`Server::stopped`] returns.
     pub async fn ready(&self) -> Result<(), Failure> {
         let mut phase = self.phase.clone();
         let next = phase.wait_for(|phase| !matches!(phase, Phase::Starting)).await;
@@ -125,8 +125,8 @@ impl Server {
     /// and releases the ports and the data directory.
     ///
     /// # Errors
-    /// The member had stopped before, or its disk fails or hangs now. After a hang, the data
-    /// directory stays locked until the disk responds.
+    /// Fails if the member had already stopped, or if its disk fails or hangs during the stop.
+    /// After a hang, the data directory stays locked until the disk responds.
     pub async fn stop(self) -> Result<(), Failure> {
         drop(self.stop);
         Ok(outcome(self.phase).await?)

@@ -34,7 +34,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The options of [`start`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The name that the member list shows.
+    /// The member's name, as shown in the member list.
     pub name: String,
     /// The address on which etcd clients of other processes are served, without TLS or
     /// authentication; none by default.
@@ -59,7 +59,8 @@ pub struct Store {
     link: HostLink,
     scope: Scope,
     stop: CancellationToken,
-    /// Shared with the clients' channels. Dropping the last clone cancels `stop`.
+    /// A guard that is shared with the channels of all in-memory clients. Dropping its last clone
+    /// cancels `stop`.
     users: Arc<DropGuard>,
     _owner: DropGuard,
     task: JoinHandle<()>,
@@ -78,7 +79,8 @@ struct OpenStore {
 #[doc = include_str!("single.md")]
 ///
 /// # Errors
-/// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
+/// Fails if the directory cannot be used, holds damaged data or is in use, or if the listen address
+/// is in use.
 pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Store, Failure> {
     Store::builder(data_dir, options).start().await
 }
@@ -86,7 +88,7 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
 /// Starts an empty store for a test, without a port. Its directory is deleted when it stops.
 ///
 /// # Errors
-/// The system's temporary directory cannot be used.
+/// Fails if the system's temporary directory cannot be used.
 pub async fn temporary() -> Result<Store, Failure> {
     let directory = TempDir::with_prefix("kat-");
     let directory = directory.map_err(|why| disk("write to", &std::env::temp_dir(), &why))?;
@@ -127,7 +129,7 @@ impl StoreBuilder {
     /// Opens or creates the store as [`start`] does, with this builder's settings.
     ///
     /// # Errors
-    /// The errors of [`start`], or an option is invalid.
+    /// Fails if an option is invalid, and in the same cases as [`start`].
     pub async fn start(self) -> Result<Store, Failure> {
         launch(self, None).await
     }
