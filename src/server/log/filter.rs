@@ -5,8 +5,8 @@
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 
-/// Aliases for log targets: names that are not the path of a module in its crate, each with its
-/// target. A name stands before the longer names that begin with it.
+/// Module names that a log filter accepts although they are not a module's path in its crate, each
+/// with its `tracing` target. A name must be listed before the longer names that begin with it.
 const TARGET_ALIASES: &[(&str, &str)] = &[
     ("agent", "kat_server"),
     ("agent::admin", "kat_node::admin"),

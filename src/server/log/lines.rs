@@ -36,7 +36,8 @@ pub const FATAL: &str = "kat::fatal";
 /// event of `tracing` has at most 32 fields.
 const EXTRA_FIELDS_KEY: &str = "fields";
 
-/// The width to which the message is padded in human-readable lines, before the first field.
+/// The width, in characters, to which the message is padded in human-readable lines, before the
+/// first field.
 const MESSAGE_WIDTH: usize = 40;
 
 /// The period, in seconds, in which repetitions of a line are counted instead of written.
@@ -92,7 +93,7 @@ pub fn write_to_journal(filter: Targets) -> bool {
     true
 }
 
-/// A build without journald behaves like a machine without it.
+/// Always returns `false`: this build has no journald support.
 #[cfg(not(feature = "program"))]
 pub fn write_to_journal(_: Targets) -> bool {
     false
@@ -112,10 +113,10 @@ fn install(filter: Targets, lines: impl Layer<FilteredRegistry> + Send + Sync) {
     }
 }
 
-/// Changes the level of a log that was started.
+/// Changes the level filter of the running log. Does nothing if the log has not been started.
 ///
 /// # Errors
-/// The subscriber no longer exists.
+/// Fails if the `tracing` subscriber no longer exists.
 pub fn change_level(level: &str) -> Result<(), reload::Error> {
     FILTER.get().map_or(Ok(()), |handle| handle.reload(filter(level)))
 }
@@ -126,7 +127,8 @@ fn wants_colour() -> bool {
     is_set("FORCE_COLOR") || !(is_set("NO_COLOR") || is_dumb)
 }
 
-/// The layer that writes events as lines. Repetitions of a line are counted.
+/// The `tracing` layer that formats events and writes them as log lines. Repetitions of a line are
+/// counted instead of written.
 struct LineLayer {
     outputs: Vec<(Output, Arc<Spool>)>,
     form: LineFormat,
@@ -268,7 +270,7 @@ impl LineFormat {
     }
 }
 
-/// Writes a JSON object whose members keep their order.
+/// Formats `head` and then `fields` as one JSON object, and keeps their order.
 fn object(head: &[(&str, &str)], fields: &[(String, Value)]) -> String {
     let head = head.iter().map(|(name, text)| ((*name).into(), Value::from(*text)));
     let mut line = String::from("{");
@@ -313,7 +315,8 @@ fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> Strin
     line
 }
 
-/// The text and the fields of an event, in their order.
+/// The message text of a `tracing` event, and its other fields in the order in which they were
+/// recorded.
 #[derive(Clone, Default, PartialEq)]
 struct Message {
     text: String,
@@ -334,7 +337,8 @@ impl Message {
 }
 
 impl Visit for Message {
-    /// A list of strings has the same form in Rust and in JSON.
+    /// Records a field by its `Debug` text. A list of strings becomes a JSON array, because its
+    /// `Debug` text is valid JSON.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());

@@ -38,9 +38,9 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Rotation {
     /// The size at which a file is rotated, in MiB; 0 means [`FILE_MIB_DEFAULT`].
     maxsize: u64,
-    /// For how many days rotated files are kept; 0 is for ever.
+    /// The number of days for which rotated files are kept; 0 means no limit.
     maxage: u32,
-    /// How many rotated files are kept; 0 is all.
+    /// The maximum number of rotated files that are kept; 0 means no limit.
     maxbackups: usize,
     /// Whether the names of rotated files have the local time instead of UTC.
     localtime: bool,
@@ -123,7 +123,7 @@ fn rotated_name(path: &Path, time: DateTime) -> PathBuf {
     path.with_file_name(format!("{stem}-{}{extension}", time.strftime(TIME_FORMAT)))
 }
 
-/// The name of a file without its extension, and the extension with its dot.
+/// Splits a path's file name into its stem and its extension, including the dot.
 fn parts(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     match name.rfind('.') {

@@ -15,9 +15,11 @@ use parking_lot::{Condvar, Mutex};
 
 /// The maximum bytes of lines queued for one output. Further lines are dropped and counted.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
-/// The longest that a caller waits for its line. No caller waits while a write has lasted longer.
+/// The longest time that a logging thread waits for its line to be written. It does not wait at all
+/// while a write has been in progress for longer than that.
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// The most waiting time that callers can save up. They wait for at most an eighth of the time.
+/// The capacity of the time budget from which logging threads wait for their lines. The budget
+/// refills at an eighth of the elapsed time.
 const BUDGET_MAX: Duration = Duration::from_millis(500);
 const BUDGET_SHARE: u32 = 8;
 /// At process exit, the time after which a write in progress counts as blocked.
@@ -42,13 +44,15 @@ pub(super) struct Spool {
 struct State {
     waiting: VecDeque<(usize, Write)>,
     bytes: usize,
-    /// The total lines queued and written, and the lines dropped since the last warning.
+    /// The total number of lines queued. `written` counts the lines written, and `dropped` the
+    /// lines dropped since the last warning.
     queued: u64,
     written: u64,
     dropped: u64,
-    /// When the current write began.
+    /// The start time of the write in progress, or `None` if the output is idle.
     writing_since: Option<Instant>,
-    /// The remaining time that callers may wait, and the instant at which it was computed.
+    /// The time that logging threads may still spend waiting for their lines, and the instant at
+    /// which that time was computed.
     budget: (Duration, Instant),
     has_thread: bool,
 }
@@ -74,8 +78,8 @@ impl Spool {
         spool
     }
 
-    /// Queues `write`, which writes a line of length `bytes`, and waits for it if the budget
-    /// allows.
+    /// Queues the closure `write`, which writes one log line of `bytes` bytes, and waits for the
+    /// write as long as the wait budget allows. The line is dropped if the queue is full.
     pub(super) fn push(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         let mut state = self.state.lock();
         if !state.has_thread {
