@@ -14,8 +14,8 @@ use kat_wire::api::Load;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Adds the prefix quotas to the status, and returns an endless task that logs when a prefix closes
-/// or opens.
+/// Adds the prefix quotas to the status, and returns an endless task that logs when a quota closes
+/// a key prefix to new keys, or reopens it.
 pub(super) fn serve(
     observer: &Observer,
     reader: &Reader,
@@ -43,8 +43,8 @@ fn note(notes: &mut Notes, reader: &Reader) {
 }
 
 impl Quota {
-    /// Returns why the prefix is closed, and advice on how to reopen it. All members use the same
-    /// text.
+    /// Returns two messages for the operator: why the prefix accepts no new keys, and how to reopen
+    /// it. The text is the same on all members.
     pub fn explain(&self) -> (String, String) {
         let prefix = &self.prefix;
         let updates = if self.frozen { ", which has no room for its updates either" } else { "" };

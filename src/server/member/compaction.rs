@@ -38,7 +38,8 @@ pub enum HistoryRetention {
     Revisions(i64),
 }
 
-/// Compacts periodically. It never returns.
+/// Runs automatic compaction: while this member is the raft leader, periodically proposes to
+/// compact the revisions that `history` does not keep. Never returns.
 pub(crate) async fn run(replica: Replica, history: HistoryRetention, data_dir: PathBuf) {
     let (pace, mode) = match history {
         HistoryRetention::All => return std::future::pending().await,

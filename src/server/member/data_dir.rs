@@ -11,7 +11,7 @@ use super::marker::{SNAP, WAL, is_marker};
 use crate::errors::{Kind, Report, disk, quoted};
 use kat_core::engine::pinned::{self, Pin};
 
-/// The directory of the member: its raft log and its store.
+/// The name of the subdirectory of the data directory that holds the member's raft log and store.
 pub const MEMBER: &str = "member";
 /// The temporary name of the member's directory while the member is created.
 pub const NEW_MEMBER: &str = "member.new";
@@ -19,7 +19,8 @@ pub const NEW_MEMBER: &str = "member.new";
 pub(super) const FORMER_MEMBER: &str = "member.removed";
 /// The directory of the raft log, below [`MEMBER`].
 pub const LOG: &str = "log";
-/// The directory of the store, below [`MEMBER`]. Later generations add a number to the name.
+/// The directory of the store, below [`MEMBER`]. A store that replaces it, such as one from a
+/// snapshot, gets a numbered directory: `state.N`.
 pub const STATE: &str = "state";
 /// The directory below an existing [`MEMBER`] in which a new member is written.
 pub(super) const STAGING: &str = "new";
@@ -113,8 +114,8 @@ fn dangling(link: &Path, target: &Path) -> Report {
     Kind::IO.report(what, "mount its volume; for a new member, create the directory")
 }
 
-/// Pins the listed directories that exist, so that writes fail if a path later names another
-/// directory.
+/// Opens and pins those of `directories` that exist. Writes below a pinned directory fail if its
+/// path later leads to another directory, for example after an unmount.
 pub(crate) fn pin_existing(directories: &[&Path]) -> Result<Vec<Pin>, Report> {
     let existing = directories.iter().filter(|path| path.is_dir());
     existing.map(|path| pinned::pin(path).map_err(|why| disk("open", path, &why))).collect()
@@ -126,7 +127,7 @@ pub fn is_mount_point(path: &Path) -> bool {
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// Refuses the data directory of a node: its store needs the node's agent.
+/// Fails if `data_dir` belongs to a KAT node, whose store must only be run by the node's agent.
 pub fn refuse_node(data_dir: &Path) -> Result<(), Report> {
     if !data_dir.join(NODE_RECORD).exists() {
         return Ok(());

@@ -36,9 +36,10 @@ const PREFIX_BYTES_MAX: usize = 2048;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
-    /// The prefix to descend into, with `\xNN` for any byte; empty for the whole store.
+    /// The key prefix whose contents are listed, with `\xNN` for any byte; empty for the whole
+    /// store.
     pub prefix: String,
-    /// The maximum number of rows; 20 by default.
+    /// The maximum number of key groups in the report; 20 by default.
     pub limit: Option<usize>,
 }
 
@@ -52,7 +53,8 @@ pub struct Report {
     pub prefix: String,
     /// The revision of the store.
     pub revision: i64,
-    /// The seconds that the growth figures cover: about an hour, or less after a start.
+    /// The period that the growth figures cover, in seconds: about an hour, or less if the member
+    /// has started since.
     pub growth_seconds: u64,
     /// Whether all key groups were measured. If not, small groups may be missing from `rows`.
     pub complete: bool,
@@ -64,7 +66,7 @@ pub struct Report {
     pub others: Option<Row>,
     /// Single keys with many old versions.
     pub long_histories: Vec<History>,
-    /// The quotas that concern keys below the prefix.
+    /// The quotas of the prefixes that contain the queried prefix or lie below it.
     pub quotas: Vec<Quota>,
 }
 
@@ -92,7 +94,7 @@ pub struct Row {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
-    /// The key.
+    /// The key, with `\xNN` for unprintable bytes.
     pub key: String,
     /// The number of the key's old versions.
     pub versions: u64,
@@ -104,7 +106,7 @@ pub struct History {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Quota {
-    /// The prefix.
+    /// The key prefix to which the quota applies.
     pub prefix: String,
     /// The size of the prefix's live keys, in bytes.
     pub live_bytes: u64,
@@ -112,7 +114,8 @@ pub struct Quota {
     pub quota_bytes: u64,
     /// Whether the prefix is closed: it accepts no new keys.
     pub closed: bool,
-    /// Whether the quota setting `auto` has closed the prefix.
+    /// Whether the prefix was closed by the quota setting `auto`, which closes the prefix that
+    /// fills the store.
     pub auto: bool,
     /// Whether the prefix accepts no updates either, because the store is nearly full.
     pub frozen: bool,
@@ -191,7 +194,7 @@ fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> 
     }
 }
 
-/// Returns the quotas that concern keys below a prefix.
+/// Returns the quotas of the prefixes that contain `prefix` or lie below it.
 pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
     let all = reader.prefix_quotas().into_iter();
     let near = all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix));

@@ -38,13 +38,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// emptied files. The thread ends when the handle is dropped.
 pub(super) struct FileGuard {
     requests: Sender<Request>,
-    /// Disconnected when the thread has ended.
+    /// A channel without messages, which disconnects when the guard thread has ended.
     ended: Mutex<Receiver<()>>,
 }
 
 /// A request to the guard thread, which makes it check the files at once.
 enum Request {
-    /// Respond when the files are checked.
+    /// Check the files, and then respond on the given channel.
     Check(oneshot::Sender<()>),
     /// Add these pinned directories to all later checks.
     Watch(Vec<Pin>),
@@ -56,7 +56,8 @@ struct Files {
     log: Arc<RaftLog>,
     states: Arc<RocksGenerations>,
     replica: Replica,
-    /// The pinned directories, held until the last write, which may follow the release of the lock.
+    /// The directories that are checked for replacement. They stay pinned until the member's last
+    /// write, which may follow the release of the data directory's lock.
     directories: Vec<Pin>,
     /// Whether the previous check found that the raft log has lost entries.
     had_lost_entries: bool,
@@ -65,7 +66,8 @@ struct Files {
 }
 
 impl FileGuard {
-    /// Starts the thread for the engines of a running member.
+    /// Starts the guard thread, which checks the raft log, the store and `directories` of a running
+    /// member.
     pub(super) fn start(
         log: Arc<RaftLog>,
         states: Arc<RocksGenerations>,
@@ -97,8 +99,9 @@ impl FileGuard {
         }
     }
 
-    /// Checks the files once more, and records where the log ends. The other threads of the member
-    /// have ended. This blocks.
+    /// Makes the guard thread check the files once more, record where the raft log ends, and exit.
+    /// Blocks until it has, or until a timeout that is shorter if `has_crashed`. Call it after the
+    /// member's other threads have ended.
     pub(super) fn stop(self, has_crashed: bool) {
         // The thread has ended already if it has crashed the member.
         self.requests.send(Request::Stop).ok();

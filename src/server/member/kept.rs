@@ -19,9 +19,9 @@ const KEPT_REPAIRS_MAX: usize = 2;
 /// How long the store that a snapshot has replaced is kept.
 const SUPERSEDED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Moves `parts` into `member/damaged-TIME`, for the repair that began at the Unix time `began`.
-/// Returns that directory, or `None` if there were no files or the disk has no room to keep them.
-/// May be repeated after a crash.
+/// Moves the damaged files and directories `parts` into `member/damaged-TIME`, where TIME is
+/// `began`, the repair's start in Unix seconds. Returns that directory, or `None` if there were no
+/// files or the disk has no room to keep them. May be repeated after a crash.
 pub(super) fn set_aside(
     member_dir: &Path,
     parts: &[PathBuf],
@@ -55,7 +55,8 @@ pub(super) fn free_disk_space(member_dir: &Path, needed: u64) {
     remove_until(member_dir, || needed <= free_bytes(member_dir));
 }
 
-/// Deletes the kept files that have expired, or whose space a store of `store_bytes` may need.
+/// Deletes the directories of earlier stores (superseded, removed or damaged) if the superseded
+/// store has expired, or if a store of `store_bytes` may need their disk space.
 pub(super) fn prune(member_dir: &Path, store_bytes: u64) {
     let age = || {
         fs::metadata(member_dir.join(SUPERSEDED).join(MEMBER)).ok()?.modified().ok()?.elapsed().ok()
@@ -64,7 +65,8 @@ pub(super) fn prune(member_dir: &Path, store_bytes: u64) {
     remove_until(member_dir, || has_room() && age().is_none_or(|age| age < SUPERSEDED_FOR));
 }
 
-/// Deletes kept directories, in the order of [`list`], until a condition holds.
+/// Deletes the directories of earlier stores, in the order of [`list`], until `is_enough` returns
+/// true.
 pub(super) fn remove_until(member_dir: &Path, is_enough: impl Fn() -> bool) {
     for directory in list(member_dir).iter().take_while(|_| !is_enough()) {
         let (event, path) = ("kept_files_deleted", directory.display().to_string());
@@ -84,8 +86,8 @@ pub(super) fn bytes(directory: &Path) -> u64 {
     fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
-/// Lists the kept directories in deletion order: the superseded store, a removed member, and then
-/// the directories of repairs, the oldest first.
+/// Lists the directories of earlier stores in deletion order: the store that a snapshot has
+/// replaced, a pod's removed member, and then the damaged files of repairs, the oldest first.
 pub(super) fn list(member_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(member_dir).into_iter().flatten().flatten();
     let kept =

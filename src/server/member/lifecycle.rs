@@ -52,13 +52,13 @@ pub struct UpkeepSettings {
     pub(crate) history: HistoryRetention,
     /// The intervals of the corruption checks, which compare the members' hashes.
     pub(crate) checks: CheckIntervals,
-    /// The data directory, in which automatic compaction keeps its samples.
+    /// The data directory, in which automatic compaction keeps its record of revisions by time.
     pub(crate) data_dir: PathBuf,
     /// The member's settings that etcd does not have.
     pub settings: MemberSettings,
     /// A node's certificate files, which are included in an encrypted archive.
     pub archived_files: Option<kat_archive::CertificateFiles>,
-    /// Whether this start has forced a new cluster.
+    /// Whether the member has data, and was started with `--force-new-cluster`.
     pub(crate) is_forced: bool,
 }
 
@@ -90,7 +90,8 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Returns all routes that a peer listener serves beside the API: `peers`, status and repair.
+    /// Returns all routes that a peer listener serves beside the API: the program's `peers` routes,
+    /// and those for status and repair requests.
     #[doc(hidden)]
     pub fn for_members(
         &self,
@@ -105,7 +106,8 @@ impl Routes {
 /// The reason why a member stops without being asked to.
 #[derive(Debug)]
 pub enum StopReason {
-    /// The member stops for a repair, has crashed, or belongs to an old cluster.
+    /// The member stops for a repair, has crashed, or has bootstrapped a new cluster although its
+    /// previous cluster still exists. The report says which.
     Failed(Report),
     /// The cluster has removed the member.
     Removed,
@@ -149,7 +151,8 @@ fn register_queries(member: &Member) {
 }
 
 impl Lifecycle {
-    /// Serves other members and the metrics from now on, and starts the tasks of every member.
+    /// Starts serving the `peers` and `metrics` listeners, and spawns the background tasks that
+    /// every member runs.
     pub fn start(
         (member, repairs): (Member, Repairs),
         mut lock: Lock,
@@ -222,7 +225,7 @@ impl Lifecycle {
         self.others.lock().spawn(boxed(task));
     }
 
-    /// Serves clients from now on.
+    /// Starts serving clients on `listeners`.
     pub fn serve_clients(&self, listeners: Vec<Listener>) {
         self.repairs.on_serving_clients();
         let observer = self.member.observer();
@@ -309,7 +312,8 @@ impl Lifecycle {
         timeout(STOP_TIMEOUT, others.shutdown()).await.ok();
     }
 
-    /// Stops serving unless that is done, flushes the store, and releases the directory.
+    /// Stops serving if the member still serves, flushes the store, and releases the data
+    /// directory's lock.
     pub async fn stop(self) {
         self.stop_serving().await;
         drop(self.archiver);

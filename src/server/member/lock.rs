@@ -29,14 +29,15 @@ const RETRY_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Lock {
     data_dir: PathBuf,
-    /// Dropped before the lock is released, so that the next holder pins its own directories.
+    /// The pinned directories. They are dropped before the lock is released, so that the next lock
+    /// holder pins its own directories.
     pins: Vec<Pin>,
     locked: Vec<File>,
 }
 
 impl Lock {
-    /// Creates a node's lock file, takes the exclusive lock and pins the directory. The error names
-    /// the process that holds the lock.
+    /// Creates a node's lock file, takes the exclusive lock without waiting, and pins the
+    /// directory. Fails if another process holds the lock; the error names that process.
     pub fn take(data_dir: &Path) -> Result<Lock, Report> {
         create_file(data_dir)?;
         Lock::hold(data_dir)?.pin(data_dir)
@@ -53,7 +54,7 @@ impl Lock {
         Lock::try_as(data_dir, NonBlockingLockShared)?.ok_or_else(|| held(data_dir))
     }
 
-    /// Waits until the lock is free, takes it, and pins the directory.
+    /// Waits until the data directory's lock is free, takes it exclusively, and pins the directory.
     pub(crate) async fn wait(data_dir: &Path) -> Result<Lock, Report> {
         Lock::wait_while(data_dir, || Ok(())).await
     }
@@ -64,7 +65,8 @@ impl Lock {
         Lock::wait_while(data_dir, || Lock::check_free(data_dir)).await
     }
 
-    /// Pins a directory of the member, if it exists, for as long as the lock is held.
+    /// Pins `directory`, if it exists, for as long as the lock is held: writes below it fail if its
+    /// path later leads to another directory.
     pub fn pin(mut self, directory: &Path) -> Result<Lock, Report> {
         self.pins.extend(pin_existing(&[directory])?);
         Ok(self)

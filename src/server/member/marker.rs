@@ -35,18 +35,20 @@ const MARKER_README: &str = "\
     To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
     then etcdutl snapshot restore FILE.\n";
 
-/// Returns whether a path is kat's marker, in the form of any release, without an etcd database.
+/// Returns whether `path` is kat's marker, which replaces etcd's `snap` directory to keep etcd out.
+/// It is a regular file (up to 0.3.0), or a directory with `.touch` and without an etcd database.
 pub(crate) fn is_marker(path: &Path) -> bool {
     path.is_file() || path.join(TOUCH_DIR).is_dir() && !has_database(path)
 }
 
-/// Returns whether a `snap` directory has an etcd database. An empty database in a marker does not
-/// count.
+/// Returns whether the directory `snap` has an etcd database. The empty database that an offline
+/// etcd tool creates in kat's marker directory does not count.
 pub(crate) fn has_database(snap: &Path) -> bool {
     snap.join(DB).exists() && !has_empty_database(snap)
 }
 
-/// Returns whether a marker has a database that is a regular file, and is known to be empty.
+/// Returns whether `snap` is kat's marker directory, and has a database that is a regular file and
+/// known to be empty.
 fn has_empty_database(snap: &Path) -> bool {
     let path = snap.join(DB);
     let Ok(found) = path.symlink_metadata() else { return false };
@@ -59,8 +61,9 @@ fn has_empty_database(snap: &Path) -> bool {
     snap.join(TOUCH_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
-/// Makes sure that a member directory has the marker. A failure is logged: a member that cannot
-/// write it, for example on a full disk, tries again at its next start.
+/// Writes the marker directory `snap`, which keeps stock etcd from starting here, unless it exists.
+/// A failure is only logged: a member that cannot write the marker, for example on a full disk,
+/// tries again at its next start.
 pub(crate) fn ensure(member_dir: &Path) {
     let path = member_dir.join(SNAP);
     if path.join(TOUCH_DIR).is_dir() {
@@ -87,8 +90,9 @@ pub(crate) fn ensure(member_dir: &Path) {
     }
 }
 
-/// Renames etcd's `snap` directory, and puts the marker in its place. Both happen in one step if
-/// the file system can exchange names; otherwise [`ensure`] writes the marker later.
+/// Renames etcd's `snap` directory to `new_name`, and puts kat's marker, which keeps etcd out, in
+/// its place. Both happen atomically if the file system can exchange names; otherwise [`ensure`]
+/// writes the marker later.
 pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result<()> {
     let (snap, aside) = (member_dir.join(SNAP), member_dir.join(new_name));
     if is_marker(&aside) {
@@ -116,8 +120,8 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
     sync_directory(member_dir)
 }
 
-/// Replaces the marker by the directory `name`. The marker then has that name, or is removed if the
-/// file system cannot exchange names.
+/// Renames the directory `name` to `snap`, replacing kat's marker. The marker is then called
+/// `name`, or is removed if the file system cannot exchange names.
 pub(crate) fn exchange_for(member_dir: &Path, name: &str) -> io::Result<()> {
     let (snap, directory) = (member_dir.join(SNAP), member_dir.join(name));
     if exchange(&directory, &snap).is_err() {
@@ -132,7 +136,8 @@ fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, &*one, CWD, &*other, RenameFlags::EXCHANGE)?)
 }
 
-/// Writes a marker under its temporary name, and returns its path.
+/// Writes the marker directory that keeps etcd out under the temporary name `snap.new`, and returns
+/// its path.
 fn prepare(member_dir: &Path) -> io::Result<PathBuf> {
     let new = member_dir.join(STAGED_MARKER);
     remove(&new).and_then(|()| write(&new)).map(|()| new)

@@ -43,7 +43,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long a removed member continues to run, as in etcd.
 const EXIT_AFTER_REMOVAL: Duration = Duration::from_secs(1);
 
-/// A running member.
+/// A running cluster member: its replica, peer transport, client API and threads.
 pub struct Member {
     pub(super) threads: Threads,
     replica: Replica,
@@ -71,9 +71,9 @@ pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     })
 }
 
-/// Gives a new member a random first boot number. Its commands then differ from those of an earlier
-/// member with the same IDs, so that their clusters can be told apart. The number is small, because
-/// every command holds it.
+/// Gives a new member a random first boot number, the start counter in the IDs of its proposals.
+/// Its log entries then differ from those of an earlier member with the same IDs, so that their
+/// clusters can be told apart. The number is small, because every proposal holds it.
 pub fn randomize_boot(engines: &Engines) {
     let random = getrandom::u64().expect("the system has random numbers");
     set_first_boot(&*engines.log, random % (1 << 20));
@@ -99,7 +99,8 @@ pub fn transport(tls: Option<ClientTls>, local: Option<IpAddr>) -> Result<Transp
     })
 }
 
-/// Returns the limits with which a member applies the entries of stock etcd.
+/// Returns the minimum lease TTL and the maximum number of learners, with which a member applies
+/// log entries in stock etcd's format.
 pub fn etcd_limits(api: &api::Options) -> Limits {
     Limits { ttl_min: api.lease_ttl_min, learners_max: api.learners_max }
 }
@@ -137,12 +138,14 @@ pub fn engines(place: &Path) -> Result<Engines, Report> {
     Ok(engines)
 }
 
-/// Returns the generations of the store below a directory.
+/// Returns the store generations (the numbered store directories) below the member directory
+/// `place`.
 pub(super) fn stores(place: &Path) -> RocksGenerations {
     RocksGenerations::new(place.to_owned(), STATE, store::ENGINE)
 }
 
-/// Opens the log of an existing member for reading.
+/// Opens the raft log of an existing member read-only, and returns it with the member's store
+/// generations (its numbered store directories).
 fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
     check_files(place)?;
     let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
@@ -224,7 +227,8 @@ impl Member {
         &self.peers
     }
 
-    /// Returns the observer, through which features add to the status.
+    /// Returns the status observer, with which other modules register their contributions to the
+    /// member's status.
     pub fn observer(&self) -> &Arc<Observer> {
         &self.observer
     }
@@ -290,7 +294,8 @@ impl Member {
     /// from its peers.
     ///
     /// # Errors
-    /// The peers refuse this process because of its data directory.
+    /// Fails if the peers refuse this process for a reason other than its removal, such as an
+    /// outdated data directory.
     pub async fn removed(&self) -> Result<(), Exclusion> {
         let why = tokio::select! {
             () = self.replica.removed() => Exclusion::Removed,

@@ -21,8 +21,8 @@ use kat_proto::units::size;
 use kat_wire::api::Api;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The number of checks without a shortage before the same warning is logged again. Memory use
-/// rises and falls with load.
+/// The number of consecutive memory checks without a shortage after which the same warning may be
+/// logged again. Memory use rises and falls with load.
 const QUIET_CHECKS: u32 = 150;
 
 /// The assumed maximum growth of memory use under load, in bytes per millisecond.
@@ -151,8 +151,8 @@ impl Memory {
         }
     }
 
-    /// Returns a warning if the index exceeds half of the limit, or memory use reaches 80% of it.
-    /// The text lacks its subject, the member.
+    /// Returns a warning if the key index exceeds half of the memory limit, or memory use reaches
+    /// 80% of the limit. The caller puts the member's name before the warning's text.
     fn warning(&self) -> Option<Warning> {
         let limit = self.limit_bytes?;
         let (used, index, of) = (size(self.used_bytes), size(self.index_bytes), size(limit));

@@ -18,11 +18,12 @@ const ELECTION_MAX: Duration = Duration::from_secs(5);
 /// How often a lost quorum is logged again.
 const REMIND_EVERY: Duration = Duration::from_secs(60);
 
-/// The conditions that were logged, so that only changes are logged.
+/// The alarms and the quorum state that were last logged, so that only changes are logged.
 #[derive(Debug, Default)]
 struct Monitor {
     alarms: Vec<AlarmMember>,
-    /// The time since which there is no raft leader, measured from the monitor's start.
+    /// The time at which the raft leader was lost, measured from the monitor's start; `None` while
+    /// there is a leader.
     leaderless: Option<Duration>,
     /// When the lost quorum was last logged.
     reminded: Option<Duration>,

@@ -21,20 +21,22 @@ pub struct Origin {
     pub genesis: Genesis,
     /// Whether the member joins a cluster that may have members of stock etcd.
     pub(crate) is_compatible: bool,
-    /// The oldest release among the stock etcd members. The member applies the log by its rules.
+    /// The oldest release among the cluster's stock etcd members, if any. This member applies log
+    /// entries as that release does.
     pub(crate) stock_release: Option<Release>,
 }
 
 impl Origin {
-    /// Returns the origin of the only member of a new cluster.
+    /// Returns the IDs and the member list for bootstrapping a single-member cluster. `token` is
+    /// the initial cluster token.
     pub fn alone(name: &str, peer_urls: Vec<String>, token: &str) -> Origin {
         let id = MemberId::derived(&peer_urls, token);
         let members = NamedMembers::from([(name.to_owned(), peer_urls)]);
         Origin::founded(id, &members, token)
     }
 
-    /// Returns the origin of the initial member `own` in a new cluster of `members`. The token
-    /// distinguishes clusters with the same URLs.
+    /// Returns the IDs and the member list with which the initial member `own` bootstraps a cluster
+    /// of `members`. `token`, the initial cluster token, distinguishes clusters with the same URLs.
     pub(crate) fn founded(own: MemberId, members: &NamedMembers, token: &str) -> Origin {
         // As in etcd, initial members have their names before they start.
         let row = |(name, urls): (&String, &Vec<String>)| pb::Member {

@@ -9,8 +9,8 @@ use std::path::Path;
 use super::data_dir::LOG;
 use crate::errors::{Report, quoted};
 
-/// Rewrites a damage report to say that a backup was copied over the member, if its files show
-/// that.
+/// If the files in the member directory `place` show that a backup was copied over them, rewrites
+/// the damage `report` to say so. Returns any other report unchanged.
 pub(super) fn explain(place: &Path, report: Report) -> Report {
     let directories = fs::read_dir(place).into_iter().flatten().flatten().map(|it| it.path());
     if !report.is_damage() || !directories.into_iter().any(|it| has_mixed_generations(&it)) {
@@ -29,8 +29,9 @@ pub(super) fn explain(place: &Path, report: Report) -> Report {
     Report { what, fix, ..report }
 }
 
-/// Returns whether a directory has a later RocksDB manifest than the current one, or an open log
-/// segment that was also sealed or is two or more segments older than another open one.
+/// Returns whether a directory mixes files from two points in time. The signs are a RocksDB
+/// manifest that is newer than the one in `CURRENT`, or an unsealed raft log segment that also
+/// exists sealed, or is two or more segments older than another unsealed segment.
 fn has_mixed_generations(directory: &Path) -> bool {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = Vec::from_iter(files.filter_map(|it| it.file_name().into_string().ok()));

@@ -26,8 +26,9 @@ pub const QUOTA_MIN: u64 = 16 << 20;
 const HEADROOM_BYTES: u64 = 512 << 20;
 pub const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Returns the quota, in bytes, at which `copies` copies of the store fit on a disk. With `None`,
-/// for a store that is too large for that, the quota is four fifths of the disk.
+/// Returns the default store quota for a disk of `disk_bytes`, in bytes: the size at which `copies`
+/// copies of the store fit on the disk. If `copies` is `None`, as for a store that is already too
+/// large, the quota is four fifths of the disk.
 pub fn of_disk(disk_bytes: u64, copies: Option<u64>) -> u64 {
     let headroom = (disk_bytes / 8 * 3).min(HEADROOM_BYTES).max(disk_bytes / 5);
     copies.map_or(disk_bytes / 5 * 4, |copies| (disk_bytes - headroom) / copies).max(QUOTA_MIN)
@@ -39,14 +40,15 @@ pub fn recorded(data_dir: &Path) -> Option<u64> {
     text.trim().parse().ok().filter(|copies| *copies > 0)
 }
 
-/// Returns whether the store is well below `quota`. Checks again after a ReadIndex, because this
-/// member may lag far behind the cluster.
+/// Returns whether the store's bytes in use are below the warning threshold (80%) of `quota`.
+/// Checks again after a ReadIndex, because this member may lag far behind the cluster.
 pub async fn fits(replica: &Replica, quota: i64) -> bool {
     let fits = || replica.reader().sizes().in_use < quota / 100 * WARNING_PERCENT;
     fits() && replica.linearize().await.is_ok() && fits()
 }
 
-/// Records the number of store copies for the default quota, and prepares the store for `quota`.
+/// Writes `copies`, the number of store copies that the default quota allows for, to the member's
+/// directory. First resets the store's peak size if that size is near the new `quota`.
 pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64) {
     // The quota counts the store's peak size until `settle` resets that size.
     if replica.reader().sizes().total >= quota / 100 * WARNING_PERCENT {

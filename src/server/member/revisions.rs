@@ -7,17 +7,18 @@
 
 use jiff::Timestamp;
 
-/// The time from which revisions are counted: 2026-01-01, in seconds since 1970.
+/// The time at which the clock-derived revision is zero: 2026-01-01, in seconds since 1970.
 const EPOCH: i64 = 1_767_225_600;
 /// The rate at which the clock-derived revision grows: more than a cluster writes on average.
 const REVISIONS_PER_SECOND: i64 = 10_000;
-/// The revisions added if the clock-derived revision is not above the store's. It is also the
-/// minimum increase for a store that was never raised.
+/// The number by which the store's revision is raised if the clock-derived revision is not above
+/// it. It is also the minimum increase for a store whose revision was never raised.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 const CLOCK_REVISION_MAX: i64 = 10_i64.pow(13);
 
-/// Returns the revision at which a store that has `revision` continues after a loss of writes at
-/// the time `now`.
+/// Returns the revision at which a cluster continues after it has lost writes, as in a restore. The
+/// result is derived from the time `now`, so that it exceeds every revision that clients have seen,
+/// and is always above the store's `revision`.
 pub fn revision_after_loss(revision: i64, now: Timestamp) -> i64 {
     let clocked = ((now.as_second() - EPOCH) * REVISIONS_PER_SECOND).min(CLOCK_REVISION_MAX);
     match revision.max(2 * REVISIONS_SKIPPED) < clocked {

@@ -31,11 +31,13 @@ pub struct SalvagedStore {
 }
 
 impl SalvagedStore {
-    /// Reads the newest usable store of a data directory, whose member does not open because of
-    /// `refusal`. This blocks, and changes nothing there. The caller holds the lock.
+    /// Reads the intact keys from the newest usable store of a member that has failed to open with
+    /// the error `refusal`. Blocks, and changes nothing in the data directory `dir`. The caller
+    /// holds the directory's lock.
     ///
     /// # Errors
-    /// `refusal`, if nothing can be salvaged; or the temporary directory has no space.
+    /// Returns `refusal` if nothing can be salvaged. Also fails if the temporary directory has no
+    /// space.
     pub fn open(
         dir: &Path,
         options: &store::Options,
@@ -88,8 +90,9 @@ impl SalvagedStore {
     }
 }
 
-/// Applies what remains of the raft log, and describes the entries that are missing. Returns `None`
-/// for the store of a new member, which has no members before the snapshot arrives.
+/// Applies the raft log entries that are still readable to `store`, and returns a text that says
+/// which entries are missing. Returns `None` if the store has no member list, as that of a new
+/// member before its first snapshot.
 fn replay(store: &mut Store, member_dir: &Path, losses: &mut Losses) -> Option<String> {
     let from = store.reader().applied().0 + 1;
     let last = RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE, from, &mut |writes| {

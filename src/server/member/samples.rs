@@ -24,7 +24,8 @@ use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 /// The name of the file with the revision samples, in the member's directory.
 pub(crate) const NAME: &str = "revision-times";
 
-/// The maximum number of samples per retention period. A longer period has wider spacing.
+/// The maximum number of revision samples per retention period. For a long period, the samples are
+/// spaced further apart.
 const SAMPLES_MAX: u32 = 2000;
 
 /// The beginning of 2020, in milliseconds since 1970. An earlier wall-clock time comes from a clock
@@ -42,7 +43,8 @@ pub(super) struct SampleFile {
 }
 
 impl SampleFile {
-    /// Reads the samples of earlier runs.
+    /// Loads the revision samples that earlier runs of the member have saved. Starts without
+    /// samples if the file is missing or invalid.
     pub(super) async fn open(data_dir: &Path, replica: &Replica) -> SampleFile {
         let (path, cluster) = (data_dir.join(MEMBER).join(NAME), replica.identity().cluster.0);
         let to_read = path.clone();
@@ -56,8 +58,9 @@ impl SampleFile {
         SampleFile { path, cluster, opened: Instant::now(), samples, has_failed: false }
     }
 
-    /// Records a revision, at most once per `pace`. Returns the newest sampled revision that is
-    /// older than `period`.
+    /// Records the store's current `revision`, at most once per interval `pace`. Returns the newest
+    /// sampled revision that is older than `period`, which may be compacted, or `None` if there is
+    /// none.
     pub(super) async fn record(
         &mut self,
         revision: i64,
@@ -87,8 +90,8 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Times and the revisions that the store had then; the oldest first. A time is in milliseconds
-/// since the file was opened, so those of earlier runs are negative.
+/// Pairs of a time and the store's revision at that time, the oldest first. A time is in
+/// milliseconds since the sample file was opened, so the times of earlier runs are negative.
 #[derive(Debug, Default)]
 struct Samples(VecDeque<(i64, i64)>);
 
@@ -104,7 +107,8 @@ impl Samples {
         is_new
     }
 
-    /// Returns the newest revision that is older than `period`, and forgets those before it.
+    /// Returns the newest sampled revision that is at least `period` milliseconds old, and drops
+    /// all older samples.
     fn older_than(&mut self, now: i64, period: i64) -> Option<i64> {
         let newest = self.0.partition_point(|(at, _)| now - at >= period).checked_sub(1)?;
         self.0.drain(..newest);

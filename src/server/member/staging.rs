@@ -14,7 +14,8 @@ use kat_core::engine::pinned;
 use kat_core::engine::synced::{self, sync_directory};
 use kat_proto::paths::unless_missing;
 
-/// Writes a new member into a data directory. `write` gets an empty directory for its engines.
+/// Creates a new member in a data directory, so that a crash leaves either no member or a whole
+/// one. `write` creates the raft log and the store in the empty directory that it is given.
 pub(crate) fn create<T>(
     data_dir: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
@@ -35,8 +36,8 @@ pub(crate) fn create<T>(
     Ok(written)
 }
 
-/// Writes a member into a staging directory below `member_dir`, and moves its parts up. The empty
-/// staging directory remains.
+/// Lets `write` create a member in the directory `staging` below `member_dir`, and then moves the
+/// store and the raft log up into `member_dir`. The empty staging directory remains.
 pub(crate) fn write_in_place<T>(
     member_dir: &Path,
     staging: &Path,

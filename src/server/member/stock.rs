@@ -39,7 +39,8 @@ fn refusal(member_dir: &Path) -> Report {
     Kind::STORE.report(what, fix)
 }
 
-/// Reports that stock etcd has run in a directory of kat that had no marker.
+/// Returns the error for a member directory that holds both kat's store and one of stock etcd,
+/// because etcd has run there while kat's marker was missing.
 fn both_stores(member_dir: &Path) -> Report {
     let mut aside = member_dir.with_file_name("stock-etcd");
     while aside.join(MEMBER).join(SNAP).exists() || aside.join(MEMBER).join(WAL).exists() {

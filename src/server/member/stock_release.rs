@@ -14,11 +14,12 @@ use kat_wire::api::Transport;
 
 /// How often the releases of the connected peers are checked. The check sends no request.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
-/// The pause after an announcement. In a partition, two members may see different releases.
+/// The pause after an etcd release is announced through raft. It limits the proposals if two
+/// members see different releases, as in a partition.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Announces the oldest stock etcd release through raft whenever it changes how entries are
-/// applied, until the migration is finished.
+/// Proposes the oldest release among the stock etcd members through raft whenever kat would have to
+/// apply entries differently to match that release. Returns when the migration is finished.
 pub(super) async fn run(replica: Replica, peers: Transport) {
     while replica.reader().is_compatible() {
         let release = peers.oldest_stock_release();

@@ -33,7 +33,7 @@ use kat_core::replica::{
 use kat_core::store::Reader;
 use kat_proto::ids::{LogIndex, Term};
 
-/// The extension of RocksDB's tables. Like sealed segments, they never change.
+/// The file extension of RocksDB's SST files. Like sealed raft log segments, they never change.
 const TABLE: &str = "sst";
 /// The name prefix of RocksDB's diagnostic log files, which hold no data.
 const ENGINE_LOG: &str = "LOG";
@@ -55,8 +55,8 @@ pub struct StoppedMember {
 }
 
 impl StoppedMember {
-    /// Reads the member of a data directory. This blocks, and takes as long as the start of the
-    /// node.
+    /// Opens the store of the stopped member in `data_dir`, in a temporary copy. Blocks for as long
+    /// as a start of the member would. Fails if a process is running the member.
     pub fn open(data_dir: &Path, options: &Options) -> Result<StoppedMember, Report> {
         Lock::check_free(data_dir)?;
         let place = data_dir.join(MEMBER);
@@ -143,8 +143,8 @@ fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
     Report { what: report.what.replace(&copy, &place), why, ..report }
 }
 
-/// Runs [`copy_to`] in the temporary directory, or else in memory: a container may have no
-/// temporary directory.
+/// Makes a temporary copy of the named `engines` with [`copy_to`], in the system's temporary
+/// directory or else in `/dev/shm`: a container may have no temporary directory.
 pub(super) fn copy_anywhere(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
     copy_to(&env::temp_dir(), place, engines)
         .or_else(|_| copy_to(Path::new(IN_MEMORY), place, engines))

@@ -4,7 +4,8 @@ use super::guard::FileGuard;
 use kat_core::replica::RunningMember;
 use kat_wire::api::Transport;
 
-/// The threads of an open member. Dropping this stops them, and blocks until the store is flushed.
+/// The threads of an open member. Dropping the value stops them, and blocks until the store is
+/// flushed.
 pub(super) struct Threads(Option<(RunningMember, FileGuard, Transport)>);
 
 impl Threads {

@@ -41,13 +41,14 @@ pub struct Top {
     pub by: LoadGrouping,
     /// The length of the measured period in seconds: 60, or less if all members have started since.
     pub seconds: f64,
-    /// Whether a member had too many clients or keys to count all calls.
+    /// Whether the figures are estimates, because a member had too many clients or keys to count
+    /// all calls.
     pub estimate: bool,
     /// The names of the members whose load is included.
     pub members: Vec<String>,
     /// The members whose load is not included.
     pub missing: Vec<MissingMember>,
-    /// The rows with the most work first.
+    /// The rows of the table, ordered by processor time, the highest first.
     pub rows: Vec<Row>,
 }
 
@@ -60,14 +61,14 @@ pub struct MissingMember {
     pub reason: String,
 }
 
-/// A row in the result of `top`. Where the grouping leaves the key, operation or client open, the
-/// row shows the one with most of the row's work.
+/// A row in the result of `top`: the load of one group of calls. If the group has several keys,
+/// operations or clients, the row names those that used the most processor time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Row {
     /// The prefix or key; empty for all keys, and `None` for calls without keys.
     pub key: Option<String>,
-    /// Whether `key` is a prefix instead of a single key, in a row of keys or watches.
+    /// Whether `key` is a prefix instead of a single key, when grouping by key or by watch.
     pub range: bool,
     /// The operation, such as `put`.
     pub op: String,
@@ -81,7 +82,7 @@ pub struct Row {
     pub port: Option<u16>,
     /// The number of known clients that contribute to the row.
     pub clients: usize,
-    /// The number of calls in the period.
+    /// The number of the row's gRPC calls in the measured period.
     pub calls: u64,
     /// The calls per second. Like all rates, it is the mean over the period.
     pub calls_per_second: f64,
@@ -162,7 +163,8 @@ fn subject(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
     (entry.key.as_deref(), entry.is_prefix, &entry.op)
 }
 
-/// Sums the members' entries into one row. `work` is the processor time of the whole cluster.
+/// Sums the members' load entries of one group into a row; `None` if there are none. `work` is the
+/// processor time of all calls in the cluster.
 fn row(parts: &[Part<'_>], work: f64, estimate: bool) -> Option<Row> {
     let mut counts = Counts::default();
     let mut shares = BTreeMap::<_, u64>::new();

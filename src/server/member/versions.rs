@@ -26,12 +26,13 @@ use kat_core::store::{Caller, FORMAT, Request};
 use kat_proto::kat::log::ClusterVersion;
 use kat_wire::api::{FORMAT_QUERY, Transport, Version};
 
-/// How often the raft leader checks the version.
+/// How often the raft leader checks whether the cluster version or the store format must change.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The timeout for a peer's version response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Registers the query with which a member asks the leader to check the version now.
+/// Registers the query with which another member asks the raft leader to update the cluster version
+/// and the store format now.
 pub(crate) fn register(replica: &Replica, transport: &Transport) {
     let parts = (replica.clone(), transport.clone());
     transport.queries().register(FORMAT_QUERY, move |()| {
@@ -40,7 +41,8 @@ pub(crate) fn register(replica: &Replica, transport: &Transport) {
     });
 }
 
-/// Checks the version periodically. It never returns.
+/// Periodically updates the cluster version and the store format, while this member is the raft
+/// leader. Never returns.
 pub(crate) async fn run(replica: Replica, peers: Transport) {
     let mut ticks = interval_at(Instant::now() + CHECK_EVERY, CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -94,14 +96,17 @@ async fn peer_versions(replica: &Replica, peers: &Transport) -> Vec<Option<(Vers
     join_all(members.map(|member| ask(member.peer_ur_ls))).await
 }
 
-/// Returns the newest store format that all members support, if it is newer than `now`. Until then,
-/// each member can still be rolled back to its previous version.
+/// Returns the newest store format that all members support, if it is newer than the current format
+/// `now`. `own` and `others` are the newest format of each member, `None` if unknown. Until the
+/// format is raised, each member can still be rolled back to its previous release.
 fn newer_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
     let known = others.iter().try_fold(own, |least, other| Some(least.min((*other)?)))?;
     Some(known).filter(|known| *known > now)
 }
 
-/// Returns the next cluster version, or `None` if the version stays as it is.
+/// Returns the cluster version to propose, or `None` if the current version `now` stays.
+/// `downgrade` is the target of a downgrade in progress. `others` has each peer's version, or
+/// `None` for a peer that does not respond.
 fn next_cluster_version(
     now: Option<Version>,
     downgrade: Option<Version>,

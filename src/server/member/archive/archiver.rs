@@ -38,8 +38,8 @@ const STOP_WITHIN: Duration = Duration::from_millis(400);
 
 type WriterGuard = OwnedMutexGuard<Option<Writer>>;
 
-/// A member's archive task and state. It also exists without an archive, because `history` and
-/// `undo` work without one.
+/// A member's task and state for the archive (continuous backup). A member without an archive has
+/// an `Archiver` too, because it also serves the queries `history` and `undo`.
 pub(in crate::member) struct Archiver {
     pub(super) settings: Option<Settings>,
     pub(super) replica: Replica,
@@ -64,8 +64,8 @@ struct State {
     other: Option<(MemberId, ArchiveState)>,
     /// The newest revision that is known to be restorable.
     archived: i64,
-    /// The error of this member's last verification, and the last verification that the archive had
-    /// recorded at that time.
+    /// The error of this member's last archive verification, if it failed, and the latest
+    /// verification result that the archive itself had recorded at that time.
     unverified: Option<(Error, Option<VerificationResult>)>,
 }
 
@@ -116,7 +116,7 @@ impl Archiver {
         });
     }
 
-    /// Chooses the writer and runs upload rounds, forever.
+    /// Chooses the member that writes the archive, and runs an upload round, in an endless loop.
     pub(super) async fn run(self: &Arc<Self>) {
         while self.replica.ready().await.is_err() {
             self.choose_writer().await;
@@ -178,7 +178,8 @@ impl Archiver {
         Ok(())
     }
 
-    /// Runs work on a thread that may block. A damaged store crashes the member as usual.
+    /// Runs `work` on a thread that may block. If `work` hits a damaged store, the member crashes
+    /// as it does on its other threads, and an error is returned.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -204,8 +205,8 @@ impl Archiver {
         ArchiveState { behind_seconds, is_writing_base, unverified, ..own.clone() }
     }
 
-    /// Records the outcome of a verification in memory, because the archive may have failed to
-    /// record a failure.
+    /// Records the error of this member's last archive verification, or `None` if it passed. It is
+    /// kept in memory, because writing the result to the archive may have failed too.
     pub(super) fn set_unverified(&self, failure: Option<Error>) {
         let last = self.writer_state().last_check();
         self.state.lock().unverified = failure.map(|why| (why, last));
@@ -217,7 +218,9 @@ impl Archiver {
         other.map_or_else(|| self.own_state(), |(_, standing)| standing)
     }
 
-    /// Makes the writing member run an upload round now, and returns that member's archive state.
+    /// Makes the member that writes the archive run an upload round now, and returns that member's
+    /// archive state. `relist` makes it list the archive's objects again, and `limit` is the
+    /// timeout.
     pub(super) async fn flush(
         self: &Arc<Self>,
         relist: bool,
@@ -246,8 +249,8 @@ impl Archiver {
         }
     }
 
-    /// Records an archive access error of a member that does not write now, but may have to take
-    /// over.
+    /// Sets or clears the archive access error of this member, if it is not the archive's writer.
+    /// The error matters because the member may have to take over as writer.
     pub(super) fn set_standby_problem(&self, problem: Option<Error>) {
         let own = &mut self.state.lock().own;
         if !own.writes {
@@ -303,8 +306,9 @@ impl Archiver {
         state.other = other;
     }
 
-    /// Runs one upload round if this member is the writer, and returns its archive state. `relist`
-    /// forces a new listing. Without `may_wait`, the round does not wait for a quorum.
+    /// Runs one upload round if this member writes the archive, and returns its archive state.
+    /// `relist` makes it list the archive's objects again. If `may_wait` is false, the round does
+    /// not wait for a quorum.
     async fn upload_round(self: &Arc<Self>, relist: bool, may_wait: bool) -> ArchiveState {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
         let (this, has_timeline) =

@@ -35,7 +35,8 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 static ARCHIVE_READ_PERMITS: Semaphore = Semaphore::const_new(2);
 
 impl Archiver {
-    /// Registers the queries, the status and the gauges, and returns the task of the archive.
+    /// Registers the archive's query handlers, status lines and metrics, and returns the endless
+    /// task that uploads and verifies the archive.
     pub(in crate::member) fn start(
         self: &Arc<Self>,
         observer: &Observer,
@@ -155,8 +156,8 @@ impl Archiver {
         })
     }
 
-    /// If revisions lie between the archive's newest and this member's oldest, makes the writer
-    /// upload them. Returns the writer's archive state.
+    /// Requests an upload if there is a gap between the archive's newest revision and the oldest
+    /// revision that this member still has. Returns the archive state of the writing member.
     async fn upload_missing_revisions(self: &Arc<Self>, limit: Duration) -> ArchiveState {
         let (writer, replica) = (self.writer_state(), &self.replica);
         if writer.restorable() + 1 >= replica.journal().oldest(replica.reader()) {

@@ -22,20 +22,24 @@ pub struct ArchiveState {
     pub writes: bool,
     /// The age, in seconds, of the oldest write that the archive may lack.
     pub behind_seconds: u64,
-    /// Whether the newest upload can be restored.
+    /// Whether the archive can be restored up to its newest upload.
     pub is_whole: bool,
     pub is_writing_base: bool,
-    /// The raft index of the newest upload.
+    /// The raft log index that the newest upload covers.
     pub index: u64,
     pub problem: Option<Error>,
-    /// The failure of this member's last verification, unless a later one has passed.
+    /// The error of this member's last archive verification, if it failed and no later verification
+    /// has passed.
     pub unverified: Option<Error>,
     pub summary: Option<Summary>,
-    /// The summaries of the archive's other timelines, besides this cluster's.
+    /// The summaries of the archive's other timelines: the histories of other clusters, such as
+    /// this cluster before a restore.
     pub others: Vec<Summary>,
 }
 
-/// Describes an archive timeline in one line. Both times in the line are valid restore points.
+/// Describes an archive timeline (one cluster's history) in one line: the restorable period, the
+/// lag, the gaps and the last verification. Both ends of the printed period are valid restore
+/// points.
 pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
     let Some((first, last)) = summary.spans.first().zip(summary.spans.last()) else {
         let base = if summary.damaged == 0 { "the first" } else { "a new" };

@@ -21,8 +21,8 @@ pub struct OldArchive {
 /// Checks the archive of a cluster that is about to be created, and returns it if it has objects.
 ///
 /// # Errors
-/// The archive refuses the listing. An unreachable archive causes only a warning: it must not delay
-/// the store, and the archive writer checks it later.
+/// Fails if the archive refuses to be listed. An unreachable archive causes only a warning: it must
+/// not delay the store, and the archive writer checks it later.
 pub async fn old_archive(
     settings: Option<&Settings>,
     data_dir: &Path,
@@ -47,8 +47,8 @@ pub async fn old_archive(
 }
 
 impl OldArchive {
-    /// Returns the error that refuses the start, with restore advice for a node or for another
-    /// member.
+    /// Returns the error that refuses to start an empty cluster over this archive. `is_node`
+    /// selects the restore advice for a KAT node instead of a drop-in or embedded member.
     pub fn refusal(&self, is_node: bool) -> Report {
         let url = quoted(Path::new(&self.url));
         let source = match &self.key {

@@ -27,8 +27,8 @@ const DAY_MILLIS: u64 = 24 * 3_600_000;
 const MEMBER_STAGGER_MILLIS: u64 = 600_000;
 
 impl Archiver {
-    /// Verifies the archive's newest state against the store. Retries twice if a compaction
-    /// interrupts the attempt.
+    /// Restores the archive's newest state and compares it with the store. Retries twice if a
+    /// compaction interrupts the attempt.
     pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<VerifyReport, Error> {
         let settings = self.require_settings()?;
         let is_overtaken = |why: &Error| why.fault == Fault::Interrupted;

@@ -96,7 +96,8 @@ impl Host for Disk {
     }
 
     /// Fails if the data directory has changed since startup. If a member's files have appeared, as
-    /// after a late volume mount, the member restarts: it has served no client.
+    /// after a late volume mount, the error makes the member restart, which is safe because it has
+    /// served no client yet.
     fn check_unchanged(&self) -> Result<(), Report> {
         let pinned = pinned::check(&self.member_dir);
         let has_changed = pinned.is_err() || self.contents < contents(&self.data_dir);
@@ -214,13 +215,15 @@ impl Disk {
         log.into_iter().chain(stores.map(|it| it.path())).collect()
     }
 
-    /// Returns the directory on whose file system a new store would be.
+    /// Returns the member directory, or the data directory if there is no member directory yet. A
+    /// new store would be on the returned directory's file system.
     fn existing_dir(&self) -> &Path {
         if self.member_dir.is_dir() { &self.member_dir } else { &self.data_dir }
     }
 
-    /// Moves aside the log and the store of a new cluster that an old cluster has contacted. They
-    /// are kept whatever room is left, because they are the only copy. May be repeated after a
+    /// Moves the raft log and the store into `member/new-cluster-TIME`, when this member has
+    /// bootstrapped a new cluster and its previous cluster turns out to exist still. The files are
+    /// kept even if disk space is short, because they are the only copy. May be repeated after a
     /// crash, and overwrites nothing.
     fn move_new_cluster(&self) -> io::Result<()> {
         // The time at which the old cluster made contact is the same for each attempt.

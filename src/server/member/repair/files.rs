@@ -41,13 +41,13 @@ pub(super) fn path(data_dir: &Path, place: MemberPath) -> PathBuf {
     if is_outside { data_dir.join(name) } else { data_dir.join(MEMBER).join(name) }
 }
 
-/// Writes [`PEERS`] into the empty data directory of a node.
+/// Writes the known peers to the file [`PEERS`] in the empty data directory of a node.
 pub fn write_peers(data_dir: &Path, known: &KnownPeers) -> Result<(), Report> {
     write(&data_dir.join(PEERS), format!("{:#}\n", serde_json::json!(known)).as_bytes())
 }
 
-/// Moves `PEERS` and `RECORD` from their 0.3.0 location into `member/`, which may be another file
-/// system. A node keeps them where they are.
+/// Moves the files `PEERS` and `RECORD` from the top of the data directory, where release 0.3.0
+/// kept them, into `member/`, which may be on another file system. A node's files stay at the top.
 pub(super) fn move_inside(data_dir: &Path) -> Result<(), Report> {
     let is_json = |bytes: &Vec<u8>| serde_json::from_slice::<serde_json::Value>(bytes).is_ok();
     for name in [PEERS, RECORD].into_iter().filter(|_| !data_dir.join(NODE_RECORD).exists()) {

@@ -38,7 +38,8 @@ pub struct Repairs {
     repairer: Arc<Repairer>,
     standby: Arc<Standby>,
     data_dir: PathBuf,
-    /// Whether the process belongs to the member, with its panic hook and its service manager.
+    /// Whether the member owns the process, and so may handle its panics and notify systemd.
+    /// `false` for an embedded member.
     owns_process: bool,
 }
 
@@ -51,7 +52,8 @@ impl Deref for Repairs {
 }
 
 impl Repairs {
-    /// Reads the repair state files of a data directory, which need not exist.
+    /// Creates a member's repair state from the state files in `data_dir`, which need not exist. If
+    /// `owns_process` is set, also installs the process's handler for disk failures.
     pub fn new(data_dir: &Path, owns_process: bool, mut setup: Setup) -> Repairs {
         setup.is_service = owns_process && std::env::var_os("NOTIFY_SOCKET").is_some();
         let repairer = Arc::new(Repairer::new(Arc::new(Disk::new(data_dir, owns_process)), setup));
@@ -69,8 +71,9 @@ impl Repairs {
         &self.data_dir
     }
 
-    /// Opens the member through [`repair::open`], which repairs it first if needed. The standby
-    /// server responds on `sockets` while the member is closed.
+    /// Opens the member with `open`, through [`repair::open`], which repairs it first if needed.
+    /// While the member is closed for a repair, the standby server answers health probes and peers
+    /// on `sockets`.
     pub async fn open(
         &self,
         sockets: Sockets<'_>,
@@ -90,8 +93,8 @@ impl Repairs {
         Ok(member)
     }
 
-    /// Starts the standby server on `sockets` if the member is closed, until the member serves
-    /// them.
+    /// If the member is closed for a repair, starts the standby server, which answers health probes
+    /// and peers on `sockets` until the member serves them itself.
     pub(crate) fn maybe_stand_by(&self, sockets: Sockets<'_>, transport: &Transport) {
         self.standby.maybe_begin(self, sockets, transport.beacon(), self.owns_process);
     }

@@ -22,7 +22,8 @@ use kat_wire::api::{Listener, serve_pages, standby_routes};
 use kat_wire::transport::closed_routes;
 
 const NOTIFY_EVERY: Duration = Duration::from_secs(1);
-/// The time after which a repair reports readiness to systemd, so that no start timeout ends it.
+/// The duration of a repair after which systemd is told that the service is ready, so that
+/// systemd's start timeout does not kill the repair.
 const STARTED_AFTER: Duration = Duration::from_secs(60);
 
 /// The bound listeners of a member that does not serve them yet.
@@ -57,7 +58,8 @@ impl Drop for Standby {
 }
 
 impl Standby {
-    /// Starts serving on the sockets, if the member is closed and the standby has not started yet.
+    /// Starts serving on `sockets`, if the member is closed for a repair and the standby server has
+    /// not started yet.
     pub(super) fn maybe_begin(
         &self,
         repairer: &Repairer,

@@ -14,14 +14,14 @@ use tokio::sync::oneshot;
 use kat_core::replica::{Replica, ScrubResult};
 use kat_core::store::ScrubMark;
 
-/// The maximum read rate of a scrub.
+/// The maximum rate at which a scrub reads the member's files, in bytes per second.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 /// The ratio of a scrub's pause to the duration of the reads before it, so that a busy disk or
 /// processor slows the scrub down.
 const PAUSE_FACTOR: u32 = 7;
 /// The cap on the pause from `PAUSE_FACTOR`, so that a scrub ends on any machine.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
-/// How long the stop of the member waits for the thread, whose disk may hang.
+/// How long a stopping member waits for the scrub thread, whose disk may hang.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that stops the scrub thread when dropped, and waits for it: the thread keeps the engines
@@ -38,10 +38,12 @@ impl Drop for Stop {
     }
 }
 
-/// Scrubs a member's files on a new thread, and adds the bytes read to `done`.
+/// Scrubs (reads and verifies) a member's files on a new thread, at a limited rate, and adds the
+/// bytes read to `done`. `mark` is the store's state at the log entry at which all members hash
+/// their stores.
 ///
 /// # Errors
-/// The thread cannot start, or the member has crashed.
+/// Fails if the thread cannot start, or the member has crashed.
 pub(in crate::member) async fn read(
     replica: Replica,
     mark: Option<ScrubMark>,
@@ -66,7 +68,7 @@ pub(in crate::member) async fn read(
     response.await.ok().flatten().ok_or_else(|| "the member has crashed".to_owned())
 }
 
-/// Returns the pause after a read of `bytes` that lasted `took`.
+/// Returns how long the scrub pauses after it has read `bytes` in the time `took`.
 fn pause(bytes: u64, took: Duration) -> Duration {
     let least = Duration::from_micros(bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
     least.saturating_sub(took).max((took * PAUSE_FACTOR).min(PAUSE_MAX))

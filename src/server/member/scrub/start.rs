@@ -12,7 +12,8 @@ use kat_proto::ids::LogIndex;
 use kat_upkeep::repair::Repairer;
 use kat_upkeep::scrub::{self, Arguments, Finding, FindingKind, Scrubs};
 
-/// Returns the task that scrubs a member.
+/// Registers the queries, status lines and metrics of scrubs (periodic checks of all files), and
+/// returns the task that runs the scrubs.
 pub(in crate::member) fn start(
     member: &Member,
     repairer: &Repairs,

@@ -26,7 +26,8 @@ pub struct PingResponse {
     pub started: Option<Timestamp>,
     /// Whether a linearizable read has just succeeded.
     pub is_current: bool,
-    /// The endpoint, which the command adds; `None` for the node of this machine.
+    /// The URL at which the command has reached the member; `None` for the node on the local
+    /// machine. The command sets it, not the member.
     pub url: Option<String>,
 }
 

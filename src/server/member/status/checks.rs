@@ -20,7 +20,7 @@ use kat_upkeep::{Network as _, PeerIdentity};
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// The time that a member has to apply the entries that were committed when a status check began.
 pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
-/// The seconds that an election may take before writes count as refused.
+/// The seconds that a raft election may take before the status reports that writes are refused.
 pub const ELECTION_MAX: u64 = 5;
 
 /// The prefix that the HTTP client puts before the cause of a failed connection.
@@ -30,7 +30,7 @@ const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
 /// The reason why a member cannot be reached.
 pub struct PeerUnreachable {
-    /// The kind of failure.
+    /// The kind of connection failure.
     pub fault: Fault,
     /// The reason as text, for the operator.
     pub reason: String,

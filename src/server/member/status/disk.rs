@@ -63,7 +63,8 @@ pub(in crate::member) struct DiskUsage {
 #[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Sizes {
-    /// The bytes of all generations of the store: a second one exists while a snapshot arrives.
+    /// The size of all store directories, in bytes. A second store directory exists while a
+    /// snapshot is received.
     store_bytes: u64,
     log_bytes: u64,
     conversion_waits: bool,
@@ -102,7 +103,8 @@ impl DiskUsage {
         }
     }
 
-    /// Measures the files on another thread.
+    /// Measures the member's files on a blocking thread, and keeps the result as the last
+    /// measurement.
     pub(super) async fn measure(self: &Arc<DiskUsage>, reader: &Reader) {
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let (disk, conversion_waits) = (Arc::clone(self), reader.conversion_waits());
@@ -176,7 +178,7 @@ fn matches(pattern: &Path) -> Vec<PathBuf> {
     entries.filter(|it| is_match(&it.file_name().to_string_lossy())).map(|it| it.path()).collect()
 }
 
-/// Returns the size of a file, or of the files below a directory.
+/// Returns the size of a file, or the total size of the files below a directory, in bytes.
 fn bytes(path: &Path) -> u64 {
     path.metadata().map_or(0, |found| if found.is_dir() { kept::bytes(path) } else { found.len() })
 }

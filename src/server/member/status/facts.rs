@@ -23,13 +23,13 @@ pub struct NodeFacts {
     pub role: Role,
     /// Whether the node is still a learner because its `join` was interrupted and has not resumed.
     pub has_unfinished_join: bool,
-    /// The version of kat.
+    /// The kat version that the node runs.
     pub version: String,
     /// The node's wall-clock time when it made the report.
     pub now: Timestamp,
     /// The node's uptime, in seconds.
     pub up_seconds: u64,
-    /// The raft term.
+    /// The node's current raft term.
     pub term: u64,
     /// The member ID of the raft leader, if the node knows one.
     pub raft_leader: Option<String>,
@@ -63,8 +63,8 @@ pub struct NodeFacts {
     /// The prefixes whose live keys use the most space. Reported only while the store is nearly
     /// full or has an alarm.
     pub large_prefixes: Vec<LargePrefix>,
-    /// The total bytes of old revisions, with the prefix that has most of them or an empty prefix.
-    /// Reported together with `large_prefixes`.
+    /// The total size of old revisions, and the prefix that has most of them, or an empty prefix if
+    /// none stands out. Reported only together with `large_prefixes`.
     pub history: Option<LargePrefix>,
     /// When the node's certificate expires, if it has one.
     pub certificate_ends: Option<Timestamp>,
@@ -175,7 +175,7 @@ pub struct KatLeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// Nothing has to be done.
+    /// The cluster is healthy: the operator need not act.
     Ok,
     /// The store serves all requests; another failure may change that.
     Degraded,
@@ -202,7 +202,8 @@ pub struct NodeStatus {
     pub fault: Option<Fault>,
     /// The seconds for which the member has not responded, if the queried node knows.
     pub down_seconds: Option<u64>,
-    /// The reason why the member does not respond, or the stuck part of a member that responds.
+    /// The reason why the member does not respond; or, if it responds, a description of its part
+    /// that makes no progress.
     pub reason: Option<String>,
     /// The member's peer URLs.
     pub peer_urls: Vec<String>,
@@ -278,7 +279,7 @@ pub struct AuthorityFacts {
     pub ends: Option<Timestamp>,
     /// Whether the node had to renew the CA, because it had expired or was not yet valid.
     pub is_renewed: bool,
-    /// Whether a rotation has begun, and the old CA is still trusted.
+    /// Whether a CA rotation is in progress, so that the old CA is still trusted.
     pub is_rotating: bool,
     /// The reason why the node cannot use or renew its certificates, and the fix.
     pub failure: Option<(String, String)>,

@@ -20,7 +20,8 @@ use kat_wire::api::{Api, Listener, Tls, Transport};
 type Source = dyn Fn(&mut Notes) + Send + Sync;
 type Completion = dyn Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync;
 
-/// Collects one member's state for the status. Features register their own additions with it.
+/// Collects one member's state for `kat-agent status`. Other modules register callbacks with it to
+/// add their own details and problems.
 pub struct Observer {
     pub(super) replica: Replica,
     pub(super) peers: Transport,
@@ -67,19 +68,20 @@ impl Observer {
         })
     }
 
-    /// Registers a callback that adds notes to each status. The callback may run on the thread that
-    /// carries raft's messages, so it must not wait for a disk.
+    /// Registers a callback that adds details, lines and problems to each status report. The
+    /// callback may run on the thread that carries raft's messages, so it must not wait for a disk.
     pub fn add(&self, source: impl Fn(&mut Notes) + Send + Sync + 'static) {
         self.additions.lock().sources.push(Arc::new(source));
     }
 
-    /// Lists further set-aside files in the status; `until` says when they are deleted. The last
-    /// `*` in the pattern's file name stands for any text.
+    /// Makes the status list the files that match `pattern` as kept but unused. `until` is the text
+    /// that says when they are deleted. The last `*` in the pattern's file name matches any text.
     pub fn add_set_aside(&self, pattern: &Path, until: &'static str) {
         self.disk.add(pattern, until);
     }
 
-    /// Lets a node add the facts that only nodes have, such as backups.
+    /// Sets the callback with which a KAT node adds the facts that only nodes have, such as
+    /// backups, to each status report.
     pub fn complete_with(
         &self,
         completion: impl Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync + 'static,

@@ -17,9 +17,10 @@ use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::AlarmMember;
 use kat_wire::api::{Tls, Transport};
 
-/// How long the member waits for its own raft state, and for its disk.
+/// How long a status report waits for the member's own raft state, and for its disk.
 const OWN_TIMEOUT: Duration = Duration::from_millis(500);
-/// The free bytes below which a disk counts as nearly full. A node uses its reserve file instead.
+/// The free bytes below which the status counts a disk as nearly full. A KAT node decides that by
+/// whether it has had to delete its reserve file instead.
 const FREE_BYTES_MIN: u64 = 32 << 20;
 /// The maximum number of client certificates in a report. Those that expire first are kept.
 const CERTIFICATES_MAX: usize = 20;
@@ -46,7 +47,8 @@ struct DiskFacts {
     is_way_back_closed: Option<bool>,
 }
 
-/// Runs the checks of the member, and collects the facts after them.
+/// Runs the member's status checks (a linearizable read, and connections to the voters), and then
+/// collects its status report.
 pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
     let checks = Some(checks::run(observer).await);
     let mut report = report(observer).await;

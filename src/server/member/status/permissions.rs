@@ -8,7 +8,8 @@ use super::survey::Notes;
 use kat_core::store::{GRANTS_FORMAT, Reader, key_text};
 use kat_proto::authpb::Permission;
 
-/// The maximum number of duplicate ranges in a status. Others appear once these are corrected.
+/// The maximum number of key ranges with duplicate permissions that a status reports. Further
+/// ranges appear once the reported ones are corrected.
 const RANGES_MAX: usize = 20;
 
 /// Adds a notice for each key range on which a role has several permissions. Only administrators
@@ -28,7 +29,8 @@ pub(super) fn note_duplicates(reader: &Reader, notes: &mut Notes) {
     }
 }
 
-/// Returns the problem and the fix for one range. `replaces` is whether a grant alone corrects it.
+/// Returns the problem text and the fix for a role's duplicate permissions on one key range.
+/// `replaces` is true if a new grant replaces the duplicates, so that no revoke is needed.
 fn describe(role: &str, duplicates: &[Permission], replaces: bool) -> (String, String) {
     let (key, end) = (key_text(&duplicates[0].key), key_text(&duplicates[0].range_end));
     let (range, arguments, end) = match &duplicates[0].range_end[..] {

@@ -24,11 +24,11 @@ const SAMPLES_MAX: usize = 360;
 /// The member's load in one ten-second step. Rates are means since the previous sample.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Sample {
-    /// The end of the step, in seconds since 1970.
+    /// The end of the sampled interval, in seconds since 1970.
     time: i64,
     /// Puts per second.
     puts: f64,
-    /// Ranges per second.
+    /// Range requests per second.
     gets: f64,
     watchers: u64,
     /// The 99th percentile of the raft log's fsync time, in milliseconds; `None` without an fsync.
@@ -115,7 +115,7 @@ fn rounded(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
-/// Takes the samples of a member. It never returns.
+/// Adds a sample of the member's load and latencies to `samples` every ten seconds. Never returns.
 pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
     let mut before = Counts::read(replica, api);
     let mut ticks = interval_at(before.at + SAMPLE_INTERVAL, SAMPLE_INTERVAL);

@@ -19,7 +19,8 @@ pub const WARNING_PERCENT: i64 = 80;
 const DEFRAG_SUFFICES_PERCENT: u64 = 70;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The part of a full store that has to shrink, in the order of the cost of the remedy.
+/// The kind of data that fills a store and has to shrink. The variants are ordered by the cost of
+/// the remedy, the cheapest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FullStoreCause {
     /// Space that a compaction has freed, and that counts until a defragmentation.
@@ -31,7 +32,9 @@ pub enum FullStoreCause {
 }
 
 impl FullStoreCause {
-    /// Returns the cheapest cause whose remedy ends the warning.
+    /// Determines what fills the store, choosing the cause with the cheapest remedy that would end
+    /// the "nearly full" warning. All arguments are in bytes: `history` is the size of old
+    /// revisions.
     pub fn of(in_use: u64, history: u64, quota: u64) -> FullStoreCause {
         let (percent, limit) = (quota / 100, quota / 100 * WARNING_PERCENT.unsigned_abs());
         if in_use < DEFRAG_SUFFICES_PERCENT * percent || in_use < limit && history < percent {

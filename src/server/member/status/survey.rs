@@ -25,7 +25,8 @@ pub struct Survey {
     pub cluster: String,
     /// The time of the survey.
     pub now: Timestamp,
-    /// Whether the cluster is in the compatible phase, in which stock etcd can be a member.
+    /// Whether the cluster is in the compatible phase of a migration, in which stock etcd can be a
+    /// member.
     pub is_compatible: bool,
     /// One row for each member.
     pub rows: Vec<Row>,
@@ -65,7 +66,8 @@ pub enum Program {
     Etcd,
 }
 
-/// The details, lines and problems that a member's features add to the status.
+/// The additions to one member's status from modules such as the archive or the scrub: JSON
+/// details, text lines and problems.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Notes {
@@ -79,7 +81,7 @@ pub struct Notes {
     pub problems: Vec<Problem>,
     /// The client certificates that expire soon.
     pub certificates: Vec<ClientCertificate>,
-    /// The notes that name keys or clients, which only administrators may see.
+    /// The additions that name keys or clients, which only administrators may see.
     private: Option<Box<Notes>>,
 }
 
@@ -93,7 +95,8 @@ pub struct Line {
 }
 
 impl Survey {
-    /// Removes the names of keys and clients. The verdict stays the same.
+    /// Removes the names of keys and clients from all rows, for a reader who is not an
+    /// administrator. The cluster's health verdict does not change.
     pub fn hide_names(&mut self) {
         for Row { node, extra } in &mut self.rows {
             hide_names(node.facts.as_mut(), &mut extra.notes);
@@ -187,7 +190,7 @@ impl Row {
 }
 
 impl Notes {
-    /// Creates empty notes for the member `name`.
+    /// Creates an empty set of status additions for the member `name`.
     pub fn of(name: &str) -> Notes {
         Notes { name: name.to_owned(), ..Notes::default() }
     }
@@ -211,7 +214,7 @@ impl Notes {
         self.problems.extend(private.problems);
     }
 
-    /// Adds a fact to the member's `details` in the JSON.
+    /// Adds `value` under the key `name` to the member's `details` in the JSON status.
     pub fn fact(&mut self, name: &str, value: &impl Serialize) {
         self.details.insert(name.to_owned(), serde_json::to_value(value).unwrap_or_default());
     }

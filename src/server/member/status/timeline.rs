@@ -47,7 +47,8 @@ impl Default for StatusHistory {
 }
 
 impl StatusHistory {
-    /// Observes a replica. It never returns.
+    /// Periodically records whether the replica has a raft leader, and its fsync times. Never
+    /// returns.
     pub(super) async fn run(&self, replica: &Replica) {
         let mut ticks = interval(LEADER_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -113,8 +114,9 @@ impl StatusHistory {
         self.others.lock().get(member).cloned()
     }
 
-    /// Returns the 99th percentile of fsync times in the last five minutes, in milliseconds. If
-    /// there were no fsyncs then, it covers the time since the member started.
+    /// Returns the 99th percentile of fsync times in the last five minutes, in milliseconds, or
+    /// since the member started if there were no fsyncs in that period. `now` is the current fsync
+    /// histogram.
     pub(super) fn sync_p99_millis(&self, now: &[(f64, u64)]) -> Option<f64> {
         let counts = self.syncs.lock();
         let seconds = counts.front().and_then(|before| p99_seconds(&since(now, before)));
