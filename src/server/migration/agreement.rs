@@ -16,17 +16,19 @@ use kat_wire::transport::Transport;
 
 /// How often members, leases and users are compared with the peers while they are equal.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
-/// The pause before the next comparison, after a difference or without any response.
+/// The pause before members, leases and users are compared again, if a peer differed or none
+/// responded.
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
 /// The pause before a comparison, so that the members settle after a start or a membership change.
 const SETTLE_FOR: Duration = Duration::from_secs(1);
 /// How often the voter and learner roles in the local member list are checked.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// How often the roles in stock members' lists are checked while there is a learner.
+/// How often the voter and learner roles in the member lists of stock etcd members are checked,
+/// while there is a learner.
 const CORRECT_ROLES_EVERY: Duration = Duration::from_secs(10);
 
-/// Compares members, leases and users with the peers, and corrects wrongly listed roles. Never
-/// returns.
+/// Compares members, leases and users with the peers, and corrects wrong voter and learner roles in
+/// the member lists of stock etcd members. Never returns.
 pub(super) async fn watch(replica: &Replica, peers: &Transport) {
     tokio::join!(compare(replica, peers), keep_roles_correct(replica, peers));
 }

@@ -40,7 +40,8 @@ pub struct RevertedMember {
     /// The index of the last entry applied to the database; the WAL has all later entries.
     pub applied: LogIndex,
     pub wal_dir: PathBuf,
-    /// The size of the database, if etcd needs a larger quota for it.
+    /// The sizes of the new database and of the quota, if etcd needs a larger quota for the
+    /// database.
     pub excess: Option<QuotaExcess>,
 }
 
@@ -84,7 +85,8 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
     Ok(returned)
 }
 
-/// Writes etcd's database and WAL, and commits the conversion by exchanging `snap`.
+/// Writes etcd's database and WAL, and commits the conversion by renaming the new `snap` directory
+/// into place.
 fn convert(files: &MigrationPaths, member: &EtcdExport) -> Result<RevertedMember, Report> {
     let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
@@ -126,9 +128,9 @@ fn convert(files: &MigrationPaths, member: &EtcdExport) -> Result<RevertedMember
     })
 }
 
-/// Corrects the files of Bitnami's script, which updates the member named in `member_id`, and
-/// deletes the data after a removal that its hook has logged. The member may have joined again
-/// since, under another ID.
+/// Corrects two files of the entry point script in Bitnami's image. The script updates the member
+/// named in `member_id`, and deletes the data if `member_removal.log` records a removal, but the
+/// member may have rejoined since under another ID.
 fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Report> {
     let recorded = member_dir.with_file_name("member_id");
     if !recorded.is_file() {
@@ -170,8 +172,8 @@ pub(super) fn resume(files: &MigrationPaths) -> Result<(), Report> {
     sync(&files.member_dir)
 }
 
-/// The user and the group of the data directory. etcd must be able to write the files that root
-/// has created.
+/// The user ID and group ID that own the data directory. New files get this owner, so that etcd can
+/// write them even if root ran the conversion.
 struct Owner(u32, u32);
 
 impl Owner {
@@ -207,7 +209,7 @@ impl Owner {
         self.complete(path)
     }
 
-    /// Sets the owner of a new file, and makes its name durable.
+    /// Sets the owner of a new file or directory, and fsyncs its parent directory.
     fn complete(&self, path: &Path) -> Result<(), Report> {
         let Owner(user, group) = *self;
         if Owner::of(path)?.0 != user {

@@ -22,7 +22,7 @@ pub struct TakeoverCheck {
     pub revision: i64,
     /// The free disk space that the takeover needs, in bytes.
     pub disk_bytes: u64,
-    /// The free disk space that there is, in bytes.
+    /// The free space of the member's disk, in bytes.
     pub free_bytes: u64,
     /// The estimated seconds from the start of the takeover until the first read.
     pub seconds: u64,

@@ -29,7 +29,7 @@ use kat_wire::transport::{Transport, check_stock_version};
 
 /// How often the migration phase and new compactions are polled.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// How often the hash of the whole store is compared with the peers'.
+/// How often the HashKV of the whole store is compared with the peers' hashes.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
 /// The pause before the next comparison if no peer had a comparable hash.
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
@@ -38,8 +38,9 @@ const ATTEMPTS_MAX: usize = 4;
 /// How often the operator is reminded that the migration can be finished.
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
 
-/// Watches a member until its migration is finished, and then removes etcd's old files. It returns
-/// only if the member must stop: it has diverged, or is a learner that cannot catch up.
+/// Compares a member with its peers until the migration from etcd is finished, and then removes
+/// etcd's old files. Returns only with the error that must stop the member: its store has diverged,
+/// or it is a learner that cannot use the leader's snapshots.
 pub(crate) async fn supervise(
     replica: &Replica,
     peers: &Transport,
@@ -102,8 +103,8 @@ async fn await_finish(replica: &Replica, peers: &Transport) {
     }
 }
 
-/// Compares hashes with the peers until this member has diverged, and then describes the
-/// difference.
+/// Periodically compares HashKV with the peers. Returns only if this member's hash differs from
+/// that of a quorum of stock etcd members, with a description of the difference.
 async fn compare(replica: &Replica, peers: &Transport) -> String {
     let (mut next_scan, mut compacted) = (Instant::now(), 0);
     loop {
@@ -150,9 +151,9 @@ async fn has_keys(replica: &Replica, revision: i64) -> bool {
     matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
 }
 
-/// Logs an error for stock members whose version checks permissions differently. A takeover refuses
-/// such members, but a new member cannot know that authentication is on, and it may be enabled
-/// later.
+/// If authentication is on, logs an error for each stock etcd member whose version checks
+/// permissions differently from kat. A takeover refuses such members, but a new member cannot know
+/// that authentication is on, and it may be enabled later.
 async fn check_versions(replica: &Replica, peers: &Transport) {
     for member in replica.reader().members() {
         let id = MemberId(member.id);
@@ -167,8 +168,9 @@ async fn check_versions(replica: &Replica, peers: &Transport) {
     }
 }
 
-/// Returns the peers' hashes that are comparable with `own`. A differing hash counts only if the
-/// peer has returned it twice.
+/// Queries the peers for their HashKV at the revision of `own`, this member's hash, and returns the
+/// hashes that have the same compact revision. A differing hash counts only if the peer has
+/// returned it twice.
 async fn query_peer_hashes(
     replica: &Replica,
     peers: &Transport,
@@ -229,9 +231,10 @@ async fn act_on_comparison(
 #[derive(Debug, PartialEq, Eq)]
 enum Comparison {
     Equal,
-    /// A quorum of stock members agrees on the given hash, which differs from this member's.
+    /// A quorum of stock etcd members agrees on the given hash, which differs from this member's.
     Diverged(u32),
-    /// The listed members differ from this member, and will not stop by themselves.
+    /// The listed members have another hash than this member, and will not detect that and stop by
+    /// themselves.
     Differ(Vec<MemberId>),
 }
 

@@ -18,15 +18,20 @@ use kat_proto::units::size;
 pub(super) const OLD_SNAP: &str = "snap.imported";
 /// The name of etcd's WAL directory after a takeover, and the extension of WAL files left in place.
 pub(super) const OLD_WAL: &str = "wal.imported";
-/// The staged `snap` directory of `migrate back`; after the exchange, kat's marker has this name.
+/// The name under which `migrate back` writes etcd's new `snap` directory. Once that directory is
+/// renamed into place, kat's marker directory has this name.
 pub(super) const NEW_SNAP: &str = "snap.back";
-/// The file that exists while `migrate back` is incomplete. It holds the directory of the new WAL.
+/// The file that exists while `migrate back` is incomplete. It holds the path of the new WAL's
+/// directory.
 pub(super) const MIGRATE_BACK_FILE: &str = "back";
-/// The file that holds a member's `--wal-dir` in the compatible phase, for `migrate back`.
+/// The file that records a member's `--wal-dir` until the migration is finished, for `migrate
+/// back`.
 pub(super) const WAL_DIR: &str = "wal-dir";
-/// The file that holds a member's quota in bytes in the compatible phase, for `migrate back`.
+/// The file that records a member's quota, in bytes, until the migration is finished, for `migrate
+/// back`.
 pub(super) const QUOTA: &str = "quota";
-/// The file that says that the store differs from that of stock members.
+/// The file whose presence records that the store's hash differs from that of the stock etcd
+/// members. It holds a description of the difference.
 pub(super) const DIVERGED: &str = "diverged";
 
 /// The disk space, in bytes, that must stay free after a conversion, for the first writes.
@@ -47,7 +52,9 @@ impl MigrationPaths {
         MigrationPaths { member_dir, wal_dir }
     }
 
-    /// Pins etcd's WAL directory, unless it is the plain `member/wal`, which a takeover renames.
+    /// Pins etcd's WAL directory, so that writes fail if its path later leads to another directory.
+    /// The default `member/wal` is not pinned, because a takeover renames it, unless it is a link
+    /// or a mount point.
     pub(super) fn pin_wal(&self) -> Result<Vec<Pin>, Report> {
         let path = &self.wal_dir;
         let stays = *path != self.path(WAL) || path.is_symlink() || is_mount_point(path);
@@ -67,19 +74,22 @@ impl MigrationPaths {
         marker::has_database(&self.path(marker::SNAP))
     }
 
-    /// Returns whether the directory belongs to etcd. kat's files beside etcd's must then be left
-    /// from an interrupted conversion: without the sign of one, nothing may be discarded.
+    /// Returns whether the data directory belongs to stock etcd: it has etcd's database, and either
+    /// no raft log of kat, or the sign of an interrupted conversion. Without that sign, kat's files
+    /// beside etcd's must not be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
         self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(MIGRATE_BACK_FILE))
     }
 
-    /// Reads a file that holds a path.
+    /// Reads the path that is recorded in the file `name` of the member's directory. Returns `None`
+    /// if the file is missing or empty.
     pub(super) fn read_path(&self, name: &str) -> Option<PathBuf> {
         let bytes = small_file::read(self.path(name), CONFIG_BYTES_MAX).ok()?;
         (!bytes.is_empty()).then(|| OsString::from_vec(bytes).into())
     }
 
-    /// Writes a small file durably.
+    /// Writes the small file `name` in the member's directory, and fsyncs the file and the
+    /// directory.
     pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), Report> {
         let path = self.path(name);
         let written = synced::write(&path, content, DEFAULT_MODE);
@@ -87,7 +97,7 @@ impl MigrationPaths {
         sync(&self.member_dir)
     }
 
-    /// Refuses a member whose store was found to differ from that of the stock members.
+    /// Fails if the member's store was found to differ from that of the stock etcd members.
     pub(super) fn refuse_diverged(&self) -> Result<(), Report> {
         if !self.has(DIVERGED) {
             return Ok(());
@@ -128,7 +138,7 @@ pub(super) fn sync(directory: &Path) -> Result<(), Report> {
     synced::sync_directory(directory).map_err(|why| disk("write", directory, &why))
 }
 
-/// Refuses a conversion that would fill the disk.
+/// Fails if the file system of `path` has fewer than `needed` bytes free for a conversion.
 pub(super) fn require_space(path: &Path, needed: u64) -> Result<(), Report> {
     let free = free_bytes(path);
     if free >= needed {

@@ -44,7 +44,8 @@ impl TlsFiles {
 /// A peer, and the program that it runs if it has responded.
 pub(super) type PeerProgram = (Member, Option<Program>);
 
-/// Queries the peers for their programs, and refuses a cluster that kat cannot be a member of.
+/// Queries each peer for the program that it runs: stock etcd or kat. Fails if kat cannot be in one
+/// cluster with a peer.
 pub(super) async fn query_peer_programs(
     plan: &TakeoverPlan,
     transport: &Transport,
@@ -91,9 +92,9 @@ fn check_program(
     Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why))
 }
 
-/// Refuses the takeover if a stock member lists a member with another role than raft gives it,
-/// unless kat can correct that. kat and etcd would decide differently on a promotion or a new
-/// learner.
+/// Refuses the takeover if the member list of the stock etcd member `stock` shows a voter as a
+/// learner, or the reverse, compared with raft's configuration, unless kat can correct that. kat
+/// and etcd would decide differently on a promotion or a new learner.
 async fn check_roles(
     plan: &TakeoverPlan,
     transport: &Transport,
@@ -129,8 +130,9 @@ async fn check_roles(
     Ok(())
 }
 
-/// Checks the other members, and returns them if none has answered. A restored directory has no
-/// cluster yet that could answer.
+/// Checks the peers before a takeover. Returns all peers if none of them has responded, and
+/// otherwise `None`. Always `None` for a directory restored from a snapshot, whose cluster does not
+/// exist yet.
 pub(crate) async fn silent_members(
     plan: &TakeoverPlan,
     transport: &Transport,
@@ -140,9 +142,10 @@ pub(crate) async fn silent_members(
     Ok(are_silent.then(|| others.into_iter().map(|(member, _)| member).collect()))
 }
 
-/// Checks the other members, and returns whether this member starts in the compatible phase. A
-/// restored directory starts in the finished phase, unless a peer runs stock etcd or is in the
-/// compatible phase.
+/// Checks the peers before a takeover, and returns whether this member starts in the compatible
+/// phase of the migration, in which stock etcd can be a member. That is always so, except for a
+/// directory restored from a snapshot with no peer that runs stock etcd or is in the compatible
+/// phase.
 pub(crate) async fn is_compatible(
     plan: &TakeoverPlan,
     transport: &Transport,

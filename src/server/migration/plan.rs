@@ -26,7 +26,7 @@ use kat_wire::net::version::Version;
 /// The oldest etcd release whose data directory can be taken over.
 const OLDEST_ETCD_VERSION: &str = "3.4";
 
-/// The advice for a member whose files are damaged.
+/// The advice for the operator if etcd's files are too damaged for a takeover.
 const DAMAGE_ADVICE: &str = "\
     nothing was changed. Start etcd on this directory. If it serves, keep the \
     member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
@@ -41,15 +41,16 @@ pub(crate) struct TakeoverPlan {
     pub(super) database_bytes: u64,
     pub(super) facts: EtcdMetadata,
     pub(super) takeover: Takeover<File>,
-    /// Whether a restore has written the files, and etcd has not served from them.
+    /// Whether `etcdutl snapshot restore` has written the files, and etcd has not served from them.
     pub(super) is_restored: bool,
-    /// The oldest release among the stock members that have responded.
+    /// The oldest release among the stock etcd members that have responded.
     pub(super) stock_release: OnceLock<Release>,
     _locked_database: File,
 }
 
 impl TakeoverPlan {
-    /// Reads a data directory; `None` if it does not belong to stock etcd. This blocks.
+    /// Locks and verifies the files of a stopped etcd in `data_dir`, and plans their takeover.
+    /// Returns `None` if the directory does not belong to stock etcd. This blocks.
     pub(crate) fn read(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -209,8 +210,9 @@ fn read_log(files: &MigrationPaths) -> Result<EtcdLog<File>, Report> {
     })
 }
 
-/// Returns the advice for a database without a WAL. A restore writes a `.snap` file beside it, and
-/// etcd does so only after many writes.
+/// Returns the advice for an etcd database without a WAL. A `.snap` file beside the database
+/// suggests a wrong `--wal-dir`: a restore writes such a file, and etcd does after many writes.
+/// Otherwise the database may be a copied snapshot.
 fn without_log(files: &MigrationPaths) -> String {
     let wal_dir = "give the same --wal-dir as to etcd or to etcdutl snapshot restore, and check \
                    that its volume is mounted";
@@ -244,8 +246,8 @@ fn read_files(
     Ok(EtcdLog::read(opened))
 }
 
-/// Reports a WAL that cannot be read. If the files after the damage begin before a snapshot, the
-/// member needs no older ones.
+/// Returns the error for a WAL that cannot be read. If the intact files after the damage reach back
+/// to a snapshot, the member needs no older files, and the error advises to move those aside.
 fn blame_old_files(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
     let text = why.to_string();
     let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
@@ -267,7 +269,7 @@ fn blame_old_files(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError
     Report { fix, ..takeover_refusal(why) }
 }
 
-/// Returns the index in the name of a WAL file.
+/// Returns the index of a WAL file's first entry, from its name `SEQUENCE-INDEX.wal`.
 fn first_index(path: &Path) -> Option<u64> {
     u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
@@ -301,7 +303,8 @@ fn open_database(
     inspect(&path)
 }
 
-/// Reads the newest `.snap` file that is intact. Without one, the WAL must have every entry.
+/// Reads the membership from etcd's newest intact `.snap` file. Without such a file, the membership
+/// is empty, and the WAL must have every entry.
 fn find_base(
     files: &MigrationPaths,
     log: &EtcdLog<File>,

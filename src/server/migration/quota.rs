@@ -17,7 +17,7 @@ use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 use kat_wire::net::blocking::run_blocking;
 
-/// etcd's quota without `--quota-backend-bytes`.
+/// etcd's quota in bytes, if `--quota-backend-bytes` is not set.
 const QUOTA_DEFAULT: i64 = 2 << 30;
 /// How often the store's size is compared with the quota.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -39,7 +39,8 @@ impl QuotaExcess {
         (database > quota - quota / 10).then_some(QuotaExcess { database, quota })
     }
 
-    /// Returns a quota that leaves room for writes, in whole MiB.
+    /// Returns a quota, in bytes, that leaves room for writes: a quarter above the database's size,
+    /// rounded up to whole MiB.
     pub fn needed_quota(&self) -> u64 {
         (self.database + self.database / 4).next_multiple_of(1 << 20)
     }
@@ -58,7 +59,8 @@ impl fmt::Display for QuotaExcess {
     }
 }
 
-/// Compares the size of a new database with the quota that the member last ran with.
+/// Returns both sizes if an etcd database of `database` bytes would exceed nine tenths of the quota
+/// with which the member last ran.
 pub(super) fn check(files: &MigrationPaths, database: u64) -> Option<QuotaExcess> {
     QuotaExcess::of(database, recorded(files).unwrap_or(QUOTA_DEFAULT))
 }

@@ -6,8 +6,9 @@ use crate::errors::{Kind, Report};
 use kat_core::store::stock::WalReview;
 use kat_proto::ids::LogIndex;
 
-/// Refuses a member for which a takeover could change a result or a permission. `disputed` is the
-/// first entry after the database whose result depends on the release.
+/// Refuses the takeover if it could change the result of a WAL entry, or lock a user out.
+/// `disputed` is the first entry not yet applied to the database whose result depends on the etcd
+/// release.
 pub(super) fn check(disputed: Option<LogIndex>, review: &WalReview<&File>) -> Result<(), Report> {
     let (what, why, fix) = if let Some(index) = disputed {
         (

@@ -29,9 +29,10 @@ use kat_core::store::stock;
 /// How often the progress of an import is logged.
 const LOG_EVERY: Duration = Duration::from_secs(2);
 
-/// Makes a data directory ready for kat: takes it over if there is a plan, and completes or
-/// discards an interrupted conversion. The plan's `bool` says whether the member starts in the
-/// compatible phase. This blocks. The caller holds the lock of the directory.
+/// Converts stock etcd's data directory to kat's format if there is a `plan`, and completes or
+/// discards any interrupted conversion. The `bool` beside the plan says whether the member starts
+/// in the compatible phase of the migration. This blocks. The caller holds the lock of the
+/// directory.
 pub(crate) fn take_over(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -136,7 +137,8 @@ fn rename_wal_files(directory: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// Puts a linked `member/wal` back that the takeover of release 0.2.0 has renamed.
+/// Renames the symbolic link `member/wal.imported` back to `member/wal`. The takeover of release
+/// 0.2.0 renamed that link.
 fn restore_link(files: &MigrationPaths) -> Result<(), Report> {
     let (link, wal) = (files.path(OLD_WAL), files.path(WAL));
     if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
