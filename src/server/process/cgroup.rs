@@ -9,13 +9,14 @@ use std::path::{Component, Path, PathBuf};
 
 use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
-/// The usual mount points. They are also read if no mount has the type of a cgroup, as in sandboxes
-/// that imitate the files.
+/// The default mount points of cgroup file systems. They are read even if `mountinfo` lists no
+/// cgroup mount, as in sandboxes that imitate the files.
 const USUAL_MOUNT_POINTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
 /// The cgroup files with memory limits: the limit of version 1, the limit of version 2, and the
 /// size above which version 2 throttles a group.
 const LIMIT_FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
-/// The value from which a memory limit counts as none. cgroup version 1 writes about 2^63 for none.
+/// A memory limit at or above this number of bytes means unlimited. cgroup version 1 writes about
+/// 2^63 for no limit.
 const UNLIMITED_MIN: u64 = 1 << 62;
 
 /// The cgroups of a process that can limit its memory.
@@ -93,7 +94,8 @@ fn limits(group: &Path, is_own: bool) -> Vec<u64> {
     texts.iter().map(|text| text.trim()).chain(above).filter_map(|it| it.parse().ok()).collect()
 }
 
-/// Reads a path of `mountinfo`, which has octal escapes for four characters.
+/// Decodes a path from `/proc/self/mountinfo`, which writes space, tab, newline and backslash as
+/// octal escapes.
 fn unescape(path: &str) -> PathBuf {
     let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
     escapes.iter().fold(path.to_owned(), |path, (from, to)| path.replace(from, to)).into()

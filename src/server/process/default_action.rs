@@ -24,7 +24,8 @@ pub fn exit_on_signals() {
     }
 }
 
-/// Leaves SIGTERM and SIGINT to the handlers that the command has just installed.
+/// Turns off the immediate exit that `exit_on_signals` has set up for SIGTERM and SIGINT. A command
+/// calls this after it has installed its own handlers.
 pub fn take_over_signals() {
     IS_UNHANDLED.store(false, Ordering::SeqCst);
 }

@@ -16,7 +16,7 @@ use sd_notify::NotifyState;
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// How long a service manager that reads nothing may block the caller.
+/// The timeout for sending a notification, in case the service manager does not read its socket.
 const SEND_WITHIN: Duration = Duration::from_millis(500);
 
 /// Sends states such as `READY=1` to systemd. An error is only logged: the process works without a

@@ -5,8 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::errors::{Kind, Report};
 
-/// The highest open file limit with which a member refuses to start: the storage engines and the
-/// listeners alone need about as many files. etcd uses the same number.
+/// A member refuses to start if its open file limit is at or below this number: the storage engines
+/// and the listeners alone need about as many files. etcd uses the same number.
 const OPEN_FILES_MIN: u64 = 150;
 
 /// Raises the open file limit to the hard limit. Each client needs a file descriptor, and the usual
@@ -20,8 +20,8 @@ pub fn raise_open_files() {
     }
 }
 
-/// Refuses to start with too few file descriptors. Without this check the lack shows
-/// later, as a port that is taken or a store that is damaged.
+/// Fails if the open file limit is too low for a member. Without this check, the shortage would
+/// show later as a misleading error, such as a port in use or a damaged store.
 pub fn check_open_files() -> Result<(), Report> {
     check(getrlimit(Resource::Nofile).current)
 }

@@ -19,9 +19,9 @@ use kat_core::replica::FORK_ADVICE;
 use kat_proto::report::{Kind, REPAIR, Report};
 use kat_upkeep::repair::PanicReaction;
 
-/// The advice for a leader that lacks committed entries. The history has forked only if another
-/// member has accepted one of the leader's entries. A restart before the next election could cause
-/// that.
+/// The operator's advice for a raft leader that has lost committed entries. The cluster's history
+/// has forked only if another member has accepted one of this leader's new entries, which a restart
+/// before the next election could cause.
 static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "keep this member stopped, and run `kat-agent status`. If the others serve writes within \
@@ -71,7 +71,8 @@ fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
     })
 }
 
-/// The advice from [`set_repair`], in place of [`REPAIR`].
+/// The repair advice that [`set_repair`] has set. It is logged instead of the default advice,
+/// [`REPAIR`].
 static KNOWN_REPAIR: OnceLock<String> = OnceLock::new();
 
 /// Whether a thread has panicked.
@@ -100,7 +101,8 @@ pub fn crash_report(Panic { cause, text }: &Panic) -> Report {
     kind.report("the member has crashed", fix).because(text)
 }
 
-/// Ends the process at any panic from now on.
+/// Installs a panic hook that logs a panic in any thread, and ends the process. After a storage
+/// failure, the process may restart or unwind for a repair instead.
 pub fn exit_on_panic() {
     panic::set_hook(Box::new(|info| {
         let panic = Panic::of(info.payload());

@@ -40,8 +40,9 @@ pub fn allow_restart(arguments: Vec<OsString>) {
     }
 }
 
-/// Restarts the process from another thread. The new process inherits the priority of the thread
-/// that starts it, and backups, which read the whole store, have a low one.
+/// Makes the dedicated restart thread restart the process, and returns only if that fails. The
+/// calling thread must not do it: the new process would inherit its priority, which is low for
+/// backups, and they read the whole store.
 pub(super) fn restart_after_panic() {
     if let Some(barrier) = RESTARTER.get() {
         barrier.wait();
@@ -60,7 +61,8 @@ pub(super) fn forbid_restart() {
     IS_STOPPING.store(true, Ordering::SeqCst);
 }
 
-/// Restarts the process. It returns only if that is not possible.
+/// Replaces the process by a new run of the same program (`exec`), for a repair. Returns only if
+/// restarts are not allowed, or `exec` fails.
 pub fn restart() {
     let Some(arguments) = ARGUMENTS.get().filter(|_| !IS_STOPPING.load(Ordering::SeqCst)) else {
         return;

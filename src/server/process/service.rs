@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf, absolute};
 use crate::config::{ConfigSource, Inputs, Purpose, load};
 use crate::errors::quoted;
 
-/// A directory that exists while systemd runs the machine.
+/// A directory that exists only if systemd is the machine's init system.
 const SYSTEMD: &str = "/run/systemd/system";
 /// The paths of the unit file that makes the agent a systemd service.
 const UNITS: [&str; 3] = [

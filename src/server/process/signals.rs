@@ -25,7 +25,8 @@ use kat_core::tasks::boxed;
 
 /// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(9);
-/// The total time that an orderly stop may take if it waits for other nodes.
+/// The maximum total duration of an orderly stop that a `StopDelayGuard` prolongs while it waits
+/// for other nodes.
 const STOP_MAX: Duration = Duration::from_secs(120);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
@@ -66,7 +67,8 @@ pub enum SecondSignal {
 }
 
 impl StopSignal {
-    /// Handles SIGTERM and SIGINT from now on.
+    /// Installs the handlers for SIGTERM and SIGINT, and returns the stop request that they
+    /// trigger. `second` says what a second signal does.
     ///
     /// A node also ignores SIGHUP, because its terminal may be closed. SIGHUP terminates the
     /// drop-in, as it does etcd.
