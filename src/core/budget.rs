@@ -17,7 +17,8 @@ const QUEUE_BYTES_MIN: usize = 16 << 20;
 /// The memory limit of the process, in bytes; 0 means no limit.
 static MEMORY_LIMIT_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Sets the memory limit of the process. A member that is already open keeps some of its sizes.
+/// Sets the memory limit of the process, in bytes; `None` means no limit. A member that is already
+/// open keeps the old sizes of some caches and queues.
 pub fn set_limit(bytes: Option<u64>) {
     MEMORY_LIMIT_BYTES.store(bytes.unwrap_or(0), Ordering::Relaxed);
 }
@@ -50,8 +51,8 @@ pub fn scaled(bytes: usize) -> usize {
     limit().map_or(bytes, |limit| scale_to_limit(limit, bytes))
 }
 
-/// Scales the size of a queue that refuses or drops items when full. The memory limit shrinks such
-/// a queue no further than `QUEUE_BYTES_MIN`.
+/// Scales the size of a queue that refuses or drops items when full. `bytes` is the size without a
+/// memory limit. The limit shrinks such a queue no further than `QUEUE_BYTES_MIN`.
 pub fn scaled_queue(bytes: usize) -> usize {
     scaled(bytes).max(bytes.min(QUEUE_BYTES_MIN))
 }

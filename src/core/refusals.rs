@@ -89,8 +89,8 @@ table! {
     CORRUPT = DataLoss "corrupt cluster";
 }
 
-/// The refusal of a sorted `RangeStream`. The messages from here on are outside the table of
-/// `etcdserver: ` errors.
+/// The error for a `RangeStream` request with a sort order. This message and the following ones are
+/// not in the table of `etcdserver: ` errors.
 pub const NO_SORTED_STREAM: Refusal =
     Refusal(Code::Unimplemented, "RangeStream does not support custom sort orders");
 pub const NO_FILTERED_STREAM: Refusal =
@@ -102,8 +102,8 @@ pub const VERIFY_ONLY: Refusal =
 pub const UNFIT_KEY: Refusal = Refusal(Code::Unknown, "key is invalid");
 pub const PASSWORD_TOO_LONG: Refusal =
     Refusal(Code::Unknown, "bcrypt: password length exceeds 72 bytes");
-/// Ends a stream whose client must log in again. Client libraries log in and open a new
-/// stream only after `Unavailable`.
+/// The error that ends a stream whose client must authenticate again. Its code is `Unavailable`,
+/// because only then do client libraries authenticate and open a new stream.
 pub const LOGGED_OUT: Refusal = Refusal(Code::Unavailable, INVALID_AUTH_TOKEN.1);
 pub const MALFORMED: Refusal = Refusal(Code::InvalidArgument, "malformed request");
 pub const ANSWER_TOO_LONG: Refusal =

@@ -13,7 +13,8 @@ use tokio::task::{JoinError, JoinHandle};
 
 type AnyOutput = Box<dyn Any + Send>;
 
-/// Erases the type of a future, for any of tokio's `spawn` functions.
+/// Boxes a future, so that tokio's `spawn` functions are compiled once per output type instead of
+/// once per future type.
 pub fn boxed<'a, T>(task: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     Box::pin(task)
 }
