@@ -2,9 +2,9 @@
 //!
 //! raft sends an append to every member after each proposal, and after each acknowledgement that
 //! advances the commit index. Every append costs the follower a write and an acknowledgement. One
-//! append per member and turn is enough, because an acknowledgement also covers all earlier
-//! entries. raft can merge appends itself, but 0.7 does not check that an append begins where the
-//! previous one ended.
+//! append per member and batch of output is enough, because an acknowledgement also covers all
+//! earlier entries. raft can merge appends itself, but 0.7 does not check that an append begins
+//! where the previous one ended.
 
 use kat_proto::kat::peer::{Message, MessageType};
 

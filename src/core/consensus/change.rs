@@ -39,7 +39,7 @@ struct RaftConfChange {
     changes: Vec<RaftConfChangeSingle>,
 }
 
-/// raft's `ConfChangeSingle`.
+/// One member's change inside a `ConfChangeV2`: raft's `ConfChangeSingle`, parsed with prost.
 #[derive(Message)]
 struct RaftConfChangeSingle {
     #[prost(int32, tag = "1")]
@@ -59,7 +59,7 @@ impl Change {
     /// Decodes the data of a `ConfChangeV2` entry.
     ///
     /// # Errors
-    /// The data is malformed, or is a change that no member of this version proposes.
+    /// Fails if the data is malformed, or is a change that this version of kat never proposes.
     pub(super) fn decode(data: &[u8]) -> Result<Change, String> {
         let RaftConfChange { transition, changes } =
             RaftConfChange::decode(data).map_err(|why| format!("a change of members: {why}"))?;
@@ -73,7 +73,8 @@ impl Change {
         }
     }
 
-    /// Decodes stock etcd's `ConfChange`. Returns the change and its entry's in-memory context.
+    /// Decodes a `ConfChange` of stock etcd. Returns the change, and the context for its in-memory
+    /// raft entry: `CONF_CHANGE_TAG` followed by `data`.
     pub(super) fn from_etcd(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
         let bad = |why: &dyn std::fmt::Display| format!("a change of members: {why}");
         let ConfChange { kind, member, .. } = ConfChange::decode(data).map_err(|why| bad(&why))?;

@@ -152,7 +152,7 @@ fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
     peer::Snapshot { data: Bytes::new(), metadata: Some(metadata) }
 }
 
-/// Converts the metadata of a snapshot that this member has received.
+/// Converts the metadata of a received snapshot (index, term, members) to the `raft` crate's type.
 pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
     let metadata = snapshot.metadata.unwrap_or_default();
     let members = metadata.conf_state.unwrap_or_default();
@@ -168,8 +168,8 @@ pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
 /// because snapshots are received separately.
 ///
 /// # Errors
-/// A member of this version never sends such a message: it is malformed, or its type is unknown or
-/// local to a member.
+/// Fails if the message is malformed, or its type is unknown or local to a member. This version of
+/// kat never sends such a message.
 pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message, String> {
     let ours =
         peer::MessageType::try_from(message.r#type).map_err(|unknown| unknown.to_string())?;

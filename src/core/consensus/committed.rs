@@ -7,7 +7,7 @@ use super::change::Change;
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::CONF_CHANGE_TAG;
 
-/// A committed entry.
+/// A raft log entry that a quorum has committed, ready for the store to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedEntry {
     /// The entry's index in the raft log.
@@ -24,7 +24,7 @@ impl CommittedEntry {
     /// Converts a committed entry of the `raft` crate.
     ///
     /// # Panics
-    /// The entry has a type or a membership change that this version never proposes.
+    /// Panics if the entry has a type or a membership change that kat never proposes.
     pub(super) fn from_raft(entry: Entry) -> CommittedEntry {
         let (index, term) = (LogIndex(entry.index), Term(entry.term));
         match entry.entry_type {

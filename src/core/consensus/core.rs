@@ -45,7 +45,7 @@ use kat_proto::kat::peer;
 ///   acknowledgements by context, and a late one must not confirm another request.
 pub struct Core {
     node: RawNode<Log>,
-    /// The member id and boot number, which begin the context of each ReadIndex request.
+    /// The member id and boot number (a count of restarts), which prefix each ReadIndex context.
     asker: (u64, u64),
     stock_reads: StockReads,
     member: MemberId,
@@ -56,8 +56,8 @@ pub struct Core {
     stalls: StallPolicy,
     fork: ForkDetector,
     cut: Option<(u64, u64)>,
-    /// The generation of the state engine that holds the snapshot which raft has accepted. It is
-    /// cleared when the write that records the snapshot is handed to the writer.
+    /// The store generation (a numbered store directory) with the snapshot that raft has accepted.
+    /// It is cleared when the log write that records the snapshot is handed to the writer.
     restoring: Option<u64>,
     /// Whether raft has accepted a snapshot that the log on disk does not record yet.
     is_restoring: bool,
@@ -84,7 +84,7 @@ pub struct Core {
     is_only_member: bool,
     /// Set once this member has stepped down as leader because it was removed.
     departure: Option<RemovedLeader>,
-    /// Messages for the next turn that kat has created itself, outside raft.
+    /// Outgoing messages that kat has created itself, outside raft, for the next `Turn`.
     messages: Vec<peer::Message>,
 }
 
@@ -155,7 +155,7 @@ impl Core {
         shorten_first_timeout(&mut self.node.raft);
     }
 
-    /// Reports whether this member is making progress or has stalled. The next tick acts on it.
+    /// Sets whether this member is healthy, slow or stuck. The next tick acts on that stall level.
     pub(crate) fn set_condition(&mut self, condition: StallLevel) {
         self.stalls.condition = condition;
     }
@@ -186,7 +186,7 @@ impl Core {
     /// network might have done. Snapshots go to [`Core::restore`] instead.
     ///
     /// # Panics
-    /// The message proves that this member has lost committed entries (`forks.rs`).
+    /// Panics if the message proves that this member has lost committed entries (`forks.rs`).
     pub fn step(&mut self, mut message: peer::Message) {
         if message.to != self.member.0 || message.r#type() == peer::MessageType::MsgSnapshot {
             tracing::debug!(to = message.to, "a message is not for this member");
@@ -236,9 +236,9 @@ impl Core {
         self.is_sole_voter && self.node.raft.prs().get(from).is_none()
     }
 
-    /// Offers raft the leader's snapshot, which is durable in `generation` of the state engine.
-    /// `message` has the snapshot's index, term and members. Returns true if raft accepts it: the
-    /// store must then switch to it once the log records it ([`PersistedWrites::is_restored`]).
+    /// Offers raft the leader's snapshot, imported into store `generation` (a numbered directory).
+    /// `message` has its index, term and members. Returns true if raft accepts it; the caller
+    /// switches stores once the log records the snapshot ([`PersistedWrites::is_restored`]).
     #[must_use]
     pub fn restore(&mut self, mut message: peer::Message, generation: u64) -> bool {
         let snapshot = codec::snapshot_to_raft(message.snapshot.take().unwrap_or_default());
@@ -280,7 +280,7 @@ impl Core {
         self.node.report_snapshot(to.0, status);
     }
 
-    /// Hands raft the old entries that were read from disk for a `Fetch` of an earlier turn.
+    /// Hands raft the old log entries that the caller has read from disk for an earlier `Fetch`.
     pub fn on_fetched(&mut self, fetched: FetchedEntries) {
         let context = self.node.mut_store().on_fetched(fetched);
         self.node.on_entries_fetched(context);
@@ -392,8 +392,8 @@ impl Core {
         expedite_election(&mut self.node.raft, member)
     }
 
-    /// Requests a ReadIndex, which is answered under the caller's number `round`. raft may drop the
-    /// request silently (no leader, no commit in this term), so the caller retries on a timer.
+    /// Requests a read index; the resulting `ReadReady` carries the caller's id `round`. raft may
+    /// drop the request (no leader, no commit in this term), so the caller retries on a timer.
     pub fn read_index(&mut self, round: u64) {
         let (member, boot) = self.asker;
         self.node.read_index([member, boot, round].map(u64::to_be_bytes).concat());
@@ -415,7 +415,7 @@ impl Core {
         }
     }
 
-    /// Reports that the writes of earlier turns have been written to the log on disk.
+    /// Reports to raft that earlier `LogWrite`s have been written to the log on disk.
     pub fn on_persisted(&mut self, persisted: &PersistedWrites) {
         if let Some((index, term)) = persisted.last {
             self.node.mut_store().on_persisted(index, term);
@@ -562,8 +562,8 @@ impl Core {
         if waits { write.messages.extend(messages) } else { turn.messages.extend(messages) }
     }
 
-    /// Builds the log write for a `Ready`. A follower's messages that do not depend on the write go
-    /// into `turn`, to be sent at once.
+    /// Builds the log write for a raft `Ready`. A follower's messages that need not wait for that
+    /// write are added to the output `turn`, to be sent at once.
     fn build_log_write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
         let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
             let metadata = ready.snapshot().get_metadata();

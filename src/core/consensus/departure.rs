@@ -8,8 +8,9 @@ use super::turn::Role;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// A removed leader, and the members that do not know yet that its removal is committed. Members
-/// that lack the entry get it from the next leader, and must not follow the removed one.
+/// A removed leader, with the members that it must still notify that its removal is committed.
+/// Members that lack the removal entry are left out: they get it from the next leader, and must not
+/// follow the removed one.
 #[derive(Debug)]
 pub(super) struct RemovedLeader {
     member: MemberId,
@@ -31,8 +32,8 @@ impl RemovedLeader {
         RemovedLeader { member, term: role.term, commit: role.commit, unaware }
     }
 
-    /// Returns the heartbeats that spread the commit index at a tick; none once there is a new term
-    /// or another leader.
+    /// Returns the heartbeats that send the commit index to the members which lack it. Returns none
+    /// once `role`, this member's current raft state, has a new term or another leader.
     pub(super) fn messages(&self, role: Role) -> Vec<Message> {
         if role.term != self.term || role.leader.is_some() {
             return Vec::new();

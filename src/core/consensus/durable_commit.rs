@@ -17,12 +17,12 @@ use super::write::LogWrite;
 /// Ticks without a sync after which the commit index is synced: at least one whole tick.
 const COMMIT_SYNC_IDLE_TICKS: u8 = 2;
 
-/// Tracks whether the commit index on disk is durable.
+/// Decides when the raft commit index, which is normally written without fsync, gets its own fsync.
 #[derive(Default)]
 pub(super) struct DurableCommit {
     /// Ticks since a commit index was written without a sync; `None` if a sync has followed.
     unsynced_ticks: Option<u8>,
-    /// The term in which this member was the leader at the end of the last turn.
+    /// The term in which this member was the leader at the last check; `None` if it was not.
     led: Option<u64>,
 }
 
@@ -32,7 +32,8 @@ impl DurableCommit {
         self.unsynced_ticks = self.unsynced_ticks.map(|ticks| ticks.saturating_add(1));
     }
 
-    /// Returns the synced write that must follow the writes of a turn, if any.
+    /// Returns an extra log write that fsyncs the commit index after `writes`, if the log has been
+    /// idle, or this member has stepped down with entries that were never acknowledged.
     pub(super) fn sync_after(&mut self, writes: &[LogWrite], raft: &Raft<Log>) -> Option<LogWrite> {
         for write in writes {
             if write.sync {
@@ -56,8 +57,8 @@ impl DurableCommit {
     }
 }
 
-/// Returns the final commit index of a term that this member has led, and that term, if no other
-/// leader can commit the later entries without appending to this log.
+/// Returns `(commit index, term)` for a `term` that this member has led, if that index is final:
+/// the log has later entries, and no other leader can commit them without appending to this log.
 fn final_commit_of_term(raft: &Raft<Log>, term: u64) -> Option<(u64, u64)> {
     let (log, voters) = (&raft.raft_log, raft.prs().conf().voters().ids());
     // A committed entry that is not applied yet may change the voters.

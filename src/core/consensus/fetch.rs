@@ -13,7 +13,7 @@ use raft::eraftpb::Entry;
 use super::rows::{ENTRIES, decode_entry, entry_memory_bytes};
 use crate::engine::Engine;
 
-/// The bytes of entries after which one read from disk stops.
+/// The size, in bytes, at which one disk read of old log entries for a lagging follower stops.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 /// How many completed reads stay in memory: one or two for each follower that is catching up. A
 /// further read evicts the oldest, which is repeated if raft still needs its entries.
@@ -65,7 +65,7 @@ impl Fetch {
 pub(super) struct FetchCache {
     runs: VecDeque<EntryRun>,
     wanted: Vec<Fetch>,
-    /// The first index of each read that is in progress.
+    /// The first log index of each disk read that is in progress.
     reading: Vec<u64>,
 }
 
@@ -92,7 +92,7 @@ impl FetchCache {
         }
     }
 
-    /// Takes the read requests that were made since the last call.
+    /// Takes the requests to read log entries from disk that were made since the last call.
     pub(super) fn take_requests(&mut self) -> Vec<Fetch> {
         std::mem::take(&mut self.wanted)
     }

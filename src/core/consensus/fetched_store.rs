@@ -8,9 +8,11 @@ use raft::Raft;
 use super::log::Log;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Acknowledges the entry before the first one of the log, if a heartbeat shows that the leader
-/// does not know of it. An entry of the leader's own term is in the leader's log too, and so are
-/// all before it (raft paper §5.3). The leader of a later term probes for the match by itself.
+/// Returns an append response for the log's truncation point, if the heartbeat `message` shows that
+/// the leader does not know that this follower has that entry, as after a repair.
+///
+/// The entry must be of the leader's term: it is then in the leader's log too, and so are all
+/// earlier entries (raft paper §5.3). The leader of a later term probes for the match by itself.
 pub(super) fn acknowledge(raft: &Raft<Log>, message: &Message) -> Option<Message> {
     (message.r#type() == MessageType::MsgHeartbeat && message.term == raft.term).then_some(())?;
     let (log, &Message { from, term, commit, .. }) = (&raft.raft_log, message);

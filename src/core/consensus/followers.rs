@@ -39,7 +39,8 @@ impl Followers {
         self.is_reachable(member) && !self.slow.contains(&member)
     }
 
-    /// Whether no message to a member is known to be lost since that member last sent one.
+    /// Whether a member counts as reachable: no message to it was reported lost since its last
+    /// message arrived.
     pub(super) fn is_reachable(&self, member: u64) -> bool {
         !self.unreachable.contains(&member)
     }

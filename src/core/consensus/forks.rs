@@ -18,17 +18,18 @@ use crate::engine::Cause;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// Whether this follower has committed entries that its leader lacks.
+/// Detects a forked history: this follower has committed entries that its leader lacks.
 #[derive(Debug, Default)]
 pub(super) struct ForkDetector {
     pub(super) is_found: bool,
 }
 
 impl ForkDetector {
-    /// Returns whether raft may see a message. If not, any response to it is added to `out`.
+    /// Returns whether a peer's message may be passed to raft. A refusal for the sender, if one is
+    /// needed, is added to `out`.
     ///
     /// # Panics
-    /// The message proves that this member has lost committed entries.
+    /// Panics if the message proves that this member has lost committed entries.
     pub(super) fn admits(
         &mut self,
         raft: &Raft<Log>,

@@ -13,13 +13,15 @@ use super::rows::{ENTRIES, META, decode_entry, encode_pair, read_pair};
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::LogIndex;
 
-/// The origin of a cluster: its initial store and its first command.
+/// A fingerprint of how a cluster began: its initial store and its first command. It tells apart
+/// clusters that were created with the same ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct History {
     /// The revision of the restored snapshot; 0 for a cluster that began without data.
     #[doc(hidden)]
     pub revision: u64,
-    /// A checksum of the snapshot's keys, leases, users and members.
+    /// A checksum of the keys, leases, users and members in the snapshot that the cluster was
+    /// restored from.
     #[doc(hidden)]
     pub checksum: u64,
     /// A checksum of the first committed command, or 0 while that is unknown. It differs between
@@ -29,26 +31,26 @@ pub struct History {
 }
 
 impl History {
-    /// The history of a new cluster without data.
+    /// The fingerprint of a cluster that began with an empty store, before its first command.
     pub(crate) const EMPTY: History = History { revision: 0, checksum: 0, run: 0 };
 
-    /// Whether two members are known to have different histories.
+    /// Whether two members are known to come from different bootstraps or restores of a cluster.
     #[doc(hidden)]
     pub fn conflicts_with(self, other: History) -> bool {
         (self.revision, self.checksum) != (other.revision, other.checksum)
             || self.run != 0 && other.run != 0 && self.run != other.run
     }
 
-    /// Reads the history that a log records. Logs of earlier releases have none, and a new member's
-    /// log has none until the leader contacts that member.
+    /// Reads the cluster's fingerprint from a raft log. Logs of earlier releases have none, and a
+    /// new member's log has none until the leader contacts that member.
     pub(crate) fn read(log: &dyn Engine) -> Option<History> {
         let (revision, checksum) = read_pair(log, b"history").ok()?;
         let (_, run) = read_pair(log, b"run").ok()?;
         Some(History { revision, checksum, run })
     }
 
-    /// Writes the history into a log, and syncs it. `start` is the index before the cluster's first
-    /// entry, if this member knows that index.
+    /// Writes the cluster's fingerprint into a raft log, and syncs the log. `start` is the index
+    /// before the cluster's first entry, if this member knows that index.
     pub(crate) fn write(self, log: &dyn Engine, start: Option<LogIndex>) {
         let mut batch = Batch::default();
         batch.put(META, b"history", &encode_pair(self.revision, self.checksum));
@@ -56,7 +58,8 @@ impl History {
         log.write_synced(batch);
     }
 
-    /// Computes [`History::run`], if the cluster's first command is applied and still in the log.
+    /// Computes the checksum of the cluster's first command, for [`History::run`]; `None` unless
+    /// that command is applied and still in the log.
     pub(crate) fn first_command_checksum(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
         let (mut last, _) = read_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
@@ -78,7 +81,8 @@ impl History {
     }
 }
 
-/// Sets the boot number from which a new log counts its starts, and syncs it.
+/// Sets and syncs the initial boot number of a new raft log. The number rises at each start of the
+/// member, so that proposal ids never repeat.
 pub fn set_first_boot(log: &dyn Engine, boot: u64) {
     let mut batch = Batch::default();
     batch.put(META, b"boot", &boot.to_be_bytes());

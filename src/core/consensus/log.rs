@@ -77,11 +77,11 @@ impl Log {
     }
 
     /// Opens the log of a member whose store has applied all entries up to `applied`, and
-    /// increments the boot number.
+    /// increments the boot number, which counts the member's starts.
     ///
     /// # Errors
-    /// A row or an entry is missing, or the store is ahead of the log. Damage is never repaired by
-    /// dropping data.
+    /// Fails if a row or an entry is missing, or the store is ahead of the log. Damage is never
+    /// repaired by dropping data.
     pub fn open(
         engine: Arc<dyn Engine>,
         voters: &[MemberId],
@@ -93,8 +93,9 @@ impl Log {
         Ok(log)
     }
 
-    /// Does all checks of [`Log::open`], and writes nothing. If `term`, the term of the applied
-    /// entry, is given, a log that has lost only applied entries begins after the applied entry.
+    /// Loads and checks the log like [`Log::open`], but writes nothing. `term` is the term of the
+    /// entry at `applied`. If it is given, a log that has lost only applied entries is accepted,
+    /// and begins after `applied`.
     pub(crate) fn inspect(
         engine: Arc<dyn Engine>,
         applied: LogIndex,
@@ -133,7 +134,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Makes the engine of an inspected log writable, and stores the new boot number.
+    /// Makes a log that was opened read-only writable, and stores its incremented boot number.
     pub(crate) fn resume(&self) -> Result<(), Damage> {
         let mut batch = Batch::default();
         batch.put(META, b"boot", &self.boot.to_be_bytes());
@@ -144,8 +145,8 @@ impl Log {
         self.engine.resume(batch)
     }
 
-    /// Truncates a log with a gap at the applied entry, and loads the later entries. Fails if one
-    /// of those is missing: the member may have acknowledged it, and must not vote.
+    /// Loads a damaged log from the applied index on, skipping the unreadable `gap`. Fails if an
+    /// unapplied entry is missing: the member may have acknowledged it, and must not vote.
     fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), RaftLogError> {
         let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
         if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
@@ -205,7 +206,7 @@ impl Log {
     /// disk, so only one entry is in memory at a time.
     ///
     /// # Errors
-    /// An entry that cannot be read.
+    /// Fails if an entry cannot be read.
     pub fn replay(
         &self,
         applied: LogIndex,
@@ -250,13 +251,14 @@ impl Log {
         Term(self.hard_state.term)
     }
 
-    /// Replaces the uncommitted entries with `changes`, commits those membership changes without a
-    /// quorum, and syncs the log.
+    /// Replaces the uncommitted entries with the membership `changes`, commits those without a
+    /// quorum, and syncs the log. Each change is paired with its encoded command for the store.
     pub fn force(&mut self, changes: Vec<(Change, Vec<u8>)>) {
         self.force_as(self.identity.member, changes);
     }
 
-    /// Forces membership changes like [`Log::force`], and sets this member's id in the same write.
+    /// Forces membership changes like [`Log::force`], and changes this member's id to `member` in
+    /// the same write.
     pub(crate) fn force_as(&mut self, member: MemberId, changes: Vec<(Change, Vec<u8>)>) {
         self.identity.member = member;
         // A new term keeps these entries apart from those that other members still write.
@@ -301,7 +303,7 @@ impl Log {
     /// Returns the term of an entry in the log, or of the last truncated entry.
     ///
     /// # Errors
-    /// An index that is not in the log.
+    /// Fails if `index` is before the truncation point or after the last entry.
     pub fn term_at(&self, index: LogIndex) -> Result<Term, RaftLogError> {
         let term = self.term(index.0);
         term.map(Term).map_err(|why| RaftLogError(format!("the term of entry {index}: {why}")))
@@ -312,12 +314,13 @@ impl Log {
         self.identity
     }
 
-    /// Returns the boot number, which increases each time this log is opened.
+    /// Returns the boot number, a counter of the member's starts that increases each time this log
+    /// is opened.
     pub fn boot(&self) -> u64 {
         self.boot
     }
 
-    /// Returns the engine that stores the log, for the writer.
+    /// Returns the storage engine that holds the log's rows, for the thread that writes them.
     pub fn engine(&self) -> Arc<dyn Engine> {
         self.engine.clone()
     }

@@ -26,7 +26,8 @@ pub struct Options {
     pub election_ticks_exact: Option<usize>,
     /// The store's applied index when the store was opened.
     pub applied: LogIndex,
-    /// How much of the log is kept for members that fall behind.
+    /// The thresholds for truncating the raft log, which decide how much is kept for lagging
+    /// members.
     pub retention: Retention,
 }
 

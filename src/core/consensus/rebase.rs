@@ -25,14 +25,16 @@ use super::rows::{
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
 
-/// Checks a log without its store, and returns the index before its first entry.
+/// Checks a raft log for damage without opening the store. Returns the index before the log's first
+/// entry.
 pub(crate) fn check_log_without_store(engine: &Arc<dyn Engine>) -> Result<LogIndex, RaftLogError> {
     let cut = LogIndex(read_pair(&**engine, b"cut")?.0);
     Log::inspect(Arc::clone(engine), cut, None).map(|_| cut)
 }
 
-/// Returns the write batch that makes a log continue from a fetched store. That store is in
-/// `generation` of the state engine, and holds the entries up to `index`.
+/// Returns the write batch that makes a raft log continue from a store that was copied from another
+/// member. That store holds the entries up to `index` and `term`, and is in the numbered store
+/// directory `generation`.
 pub(crate) fn rebase(
     engine: &dyn Engine,
     (LogIndex(index), Term(term)): (LogIndex, Term),

@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-/// The maximum bytes of entries that are kept for other members. A limit on the number of entries
-/// is not enough, because one entry may hold a megabyte.
+/// The maximum bytes of raft log entries that are kept for lagging members. A limit on the number
+/// of entries is not enough, because one entry may hold a megabyte.
 const RETAINED_BYTES_MAX: u64 = 256 << 20;
 /// The maximum bytes of entries that are kept while a member receives a snapshot and then catches
 /// up. Without the entries after the snapshot, it would need another snapshot. The limit covers
@@ -16,7 +16,7 @@ pub(crate) const CATCH_UP_BYTES_MAX: u64 = 32 << 30;
 /// full disk would stop the log, whereas lagging members can get a snapshot. The engine may also
 /// keep a few files with truncated entries.
 const FREE_SPACE_DIVISOR: u64 = 4;
-/// The maximum number of flush positions that are remembered as possible truncation points.
+/// The maximum number of store flushes whose log positions are remembered as truncation points.
 const FLUSH_POINTS_MAX: usize = 1024;
 
 /// The thresholds for truncating the raft log.
@@ -34,7 +34,7 @@ impl Default for Retention {
     }
 }
 
-/// Index and term of an entry.
+/// The `(index, term)` of a raft log entry.
 type LogPosition = (u64, u64);
 
 /// The log positions at which the store was flushed since the last truncation. The next truncation
@@ -55,8 +55,9 @@ impl FlushPoints {
         FlushPoints { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
     }
 
-    /// Before the first flush position, `index`, adds a position `retention.entries` earlier. A
-    /// restart forgets all positions, so a member that restarts often would never truncate its log.
+    /// Adds a truncation point `retention.entries` before `index`, if no flush is recorded yet and
+    /// the point is after the current truncation index `cut`. A restart forgets all points, so a
+    /// member that restarts often would otherwise never truncate its log.
     pub(super) fn seed(&mut self, index: u64, cut: u64, term_of: impl FnOnce(u64) -> Option<u64>) {
         let earlier = index.saturating_sub(self.retention.entries.max(1));
         if self.places.is_empty()
@@ -67,7 +68,8 @@ impl FlushPoints {
         }
     }
 
-    /// Records a flush of the store up to `place`. `appended` is the log's total appended bytes.
+    /// Records that the store was flushed up to the entry `place`. `appended` is the total bytes
+    /// ever appended to the log.
     pub(super) fn push(&mut self, place: LogPosition, appended: u64) {
         self.places.push_back((place, appended));
         if self.places.len() > FLUSH_POINTS_MAX {
@@ -82,8 +84,8 @@ impl FlushPoints {
         self.cut_bytes = appended;
     }
 
-    /// Chooses the next truncation point, if a truncation is due. The entries after the
-    /// second-newest flush position always stay.
+    /// Chooses the `(index, term)` up to which the log is truncated, if a truncation is due. The
+    /// entries after the second-newest store flush always stay.
     ///
     /// - `cut` is the current truncation index, and `free` the free bytes of the log's disk.
     /// - `slowest` is the lowest match index of a responding member; `None` without other members.

@@ -29,10 +29,11 @@ use kat_proto::kat::peer;
 pub const FAMILIES: &[&str] = &["entries", "meta"];
 pub(super) const ENTRIES: Family = Family(0);
 pub(super) const META: Family = Family(1);
-/// The key of the row that holds the generation number of the state engine in use.
+/// The key of the log's metadata row that names the store generation (a numbered store directory)
+/// in use.
 pub const GENERATION_ROW: &[u8] = b"state";
 
-/// Why a log cannot be used.
+/// An error for a raft log that is damaged or does not match the store.
 #[derive(Debug, thiserror::Error)]
 #[error("raft log: {0}")]
 pub struct RaftLogError(pub(super) String);
@@ -55,7 +56,7 @@ pub fn identity(engine: &dyn Engine) -> Option<Identity> {
 /// Returns the index and term of the last entry of a log that is not open.
 ///
 /// # Errors
-/// A row that is missing or cannot be read.
+/// Fails if a row of the log is missing or cannot be read.
 pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError> {
     let (cut, term) = read_pair(engine, b"cut")?;
     let row = |index: u64| engine.get(ENTRIES, &index.to_be_bytes());
@@ -77,7 +78,7 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError>
     Ok((LogIndex(last), Term(entry.term)))
 }
 
-/// Returns the earlier ids of the log's cluster, from before it was renamed.
+/// Returns the ids that the log's cluster had before a recovery gave it a new id.
 pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
     let row = engine.get(META, b"former").unwrap_or_default();
     let (ids, _) = row.as_chunks::<8>();
@@ -87,7 +88,7 @@ pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
 /// Changes the cluster id in a log that is not open, records the former id, and syncs the log.
 ///
 /// # Errors
-/// A row that is missing or cannot be read.
+/// Fails if the log's identity row is missing or cannot be read.
 pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), RaftLogError> {
     let Identity { cluster: former, member } =
         identity(engine).ok_or_else(|| missing(b"identity"))?;
@@ -111,7 +112,7 @@ pub(super) fn encode_pair(first: u64, second: u64) -> [u8; 16] {
     (u128::from(first) << 64 | u128::from(second)).to_be_bytes()
 }
 
-/// Reads a metadata row that holds two numbers.
+/// Reads the log's metadata row `key`, which holds two big-endian `u64`s.
 pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), RaftLogError> {
     let row = engine.get(META, key).ok_or_else(|| missing(key))?;
     let Ok(bytes) = <[u8; 16]>::try_from(row.as_ref()) else {
@@ -122,15 +123,16 @@ pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), R
     Ok((number(first), number(second)))
 }
 
-/// Reads the boot number, which increases each time the log is opened.
+/// Reads the boot number, a counter of the member's starts that increases each time the log is
+/// opened.
 pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, RaftLogError> {
     read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
 }
 
-/// Reads which generation of the state engine holds the store that belongs to this log.
+/// Reads from a raft log which store generation (a numbered store directory) belongs to that log.
 ///
 /// # Errors
-/// A row that cannot be read.
+/// Fails if the row is malformed.
 pub fn generation(engine: &dyn Engine) -> Result<u64, RaftLogError> {
     Ok(read_number(engine, GENERATION_ROW)?.unwrap_or(0))
 }
@@ -142,7 +144,7 @@ fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, RaftLogEr
     number.map(Some).map_err(|why| RaftLogError(format!("row {}: {why}", name(key))))
 }
 
-/// Reads term, vote and commit index.
+/// Reads raft's hard state (term, vote and commit index) from the log.
 pub(super) fn read_hard_state(engine: &dyn Engine) -> Result<peer::HardState, RaftLogError> {
     let row = engine.get(META, b"hard_state").ok_or_else(|| missing(b"hard_state"))?;
     peer::HardState::decode(row).map_err(|why| RaftLogError(format!("row hard_state: {why}")))

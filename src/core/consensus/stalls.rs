@@ -34,7 +34,8 @@ pub(crate) enum StallLevel {
     Stuck,
 }
 
-/// The condition of this member, and what raft has done about it.
+/// Keeps a stalled member from leading: a stuck leader gives up leadership, and a stuck follower
+/// campaigns late.
 #[derive(Debug, Default)]
 pub(super) struct StallPolicy {
     pub(super) condition: StallLevel,

@@ -13,7 +13,8 @@ const KAT_CONTEXT_BYTES: usize = 24;
 /// one byte that makes the result longer than kat's own contexts.
 const PREFIX_BYTES: usize = KAT_CONTEXT_BYTES + 1;
 
-/// The number of ReadIndex requests from stock etcd that this member has prefixed since it started.
+/// Makes the ReadIndex contexts of stock etcd followers unique by prefixing them. The field counts
+/// the requests that were prefixed since this member started.
 #[derive(Default)]
 pub(super) struct StockReads(u64);
 

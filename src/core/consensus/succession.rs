@@ -21,7 +21,8 @@ pub(super) fn shorten_first_timeout(raft: &mut Raft<Log>) {
     raft.election_elapsed = raft.election_timeout().saturating_sub(LEADER_SILENCE_TICKS_MIN);
 }
 
-/// Ends the election timeout early if `gone` was the leader, and returns whether it was.
+/// Shortens the election timeout if `gone`, a member whose process has exited, was the leader.
+/// Returns whether it was the leader.
 ///
 /// - Normally the voters campaign one after the other, to avoid a split vote. A voter with a short
 ///   randomized timeout campaigns sooner, at its next tick at the earliest.

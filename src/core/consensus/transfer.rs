@@ -16,21 +16,23 @@ use kat_proto::kat::peer;
 /// The bytes of entries that an import writes to the engine in one batch.
 const IMPORT_BATCH_BYTES: usize = 2 << 20;
 
-/// The key of the row which records that this member may not go back to etcd.
+/// The key of the log row that forbids a rollback of this member from kat to etcd.
 const NO_WAY_BACK: &[u8] = b"no_way_back";
 
-/// Returns the data of an entry as the store gets it.
+/// Returns the bytes that the store applies for a log entry: its data, or the command of its
+/// membership change.
 ///
 /// # Errors
-/// The entry is malformed, or has an unknown type.
+/// Fails if the entry is malformed, or has an unknown type.
 pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
     Ok(CommittedEntry::from_raft(codec::entry_to_raft(entry)?).data)
 }
 
-/// Writes and syncs a new log, whose entries follow the index and term in `cut`.
+/// Writes and syncs a new raft log with entries from etcd's WAL. `cut` is the index and term before
+/// the first entry.
 ///
 /// # Errors
-/// The first error that `entries` yields. The engine then holds no log.
+/// Fails with the first error that `entries` yields. The engine then holds no log.
 pub(crate) fn import<E>(
     engine: &dyn Engine,
     identity: Identity,
@@ -54,10 +56,11 @@ pub(crate) fn import<E>(
     Ok(())
 }
 
-/// Visits all entries after an index, committed or not, and returns term, vote and commit index.
+/// Visits all log entries after the index `after`, committed or not, for an export to etcd's WAL.
+/// Returns raft's hard state.
 ///
 /// # Errors
-/// The first error that `visit` returns, or a row that is missing or cannot be read.
+/// Fails if `visit` fails, or a row is missing or cannot be read.
 pub(crate) fn export<E: From<RaftLogError>>(
     engine: &dyn Engine,
     after: LogIndex,
@@ -83,14 +86,14 @@ pub(crate) fn export<E: From<RaftLogError>>(
     Ok(hard_state)
 }
 
-/// Records durably that this member may not go back to etcd.
+/// Records durably in the raft log that this member may no longer be rolled back to etcd.
 pub(crate) fn close_way_back(engine: &dyn Engine) {
     let mut batch = Batch::default();
     batch.put(META, NO_WAY_BACK, &[]);
     engine.write_synced(batch);
 }
 
-/// Whether [`close_way_back`] has recorded that this member may not go back to etcd.
+/// Whether [`close_way_back`] has forbidden a rollback of this member to etcd.
 pub(crate) fn is_way_back_closed(engine: &dyn Engine) -> bool {
     engine.get(META, NO_WAY_BACK).is_some()
 }

@@ -13,14 +13,14 @@ use kat_proto::kat::peer;
 /// below `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReady {
-    /// The number that was given to [`super::Core::read_index`].
+    /// The id of the ReadIndex request, as given to [`super::Core::read_index`].
     pub round: u64,
     /// The index that must be applied before the read may run.
     pub index: LogIndex,
 }
 
-/// Parses a ReadIndex context into `((member id, boot number), round)`; `None` if the context is
-/// not in kat's format.
+/// Parses a ReadIndex context into `((member id, boot number), request id)`; `None` if the context
+/// is not in kat's format.
 pub(super) fn parse_round(context: &[u8]) -> Option<((u64, u64), u64)> {
     let (words, rest) = context.as_chunks::<8>();
     if words.len() != 3 || !rest.is_empty() {
@@ -46,7 +46,7 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Appends the output of a later turn.
+    /// Appends a later batch of raft's output to this one.
     pub fn append(&mut self, mut next: Turn) {
         self.messages.append(&mut next.messages);
         self.writes.append(&mut next.writes);
@@ -56,7 +56,7 @@ impl Turn {
     }
 }
 
-/// The raft state of this member.
+/// This member's raft state at one moment: term, leader, commit index and last index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Role {
     /// The current raft term.

@@ -23,7 +23,7 @@ pub struct LogWrite {
     pub(super) cut: Option<(u64, u64)>,
     /// The final commit index of a term that this member has led, and that term.
     pub(super) abandoned: Option<(u64, u64)>,
-    /// The whole log is replaced by a snapshot.
+    /// The snapshot that replaces the whole log in this write, if any.
     pub(super) restore: Option<Restore>,
     pub(super) sync: bool,
     pub(super) messages: Vec<peer::Message>,
@@ -34,7 +34,7 @@ pub struct LogWrite {
 pub(super) struct Restore {
     /// The index and term of the last entry that the snapshot covers.
     pub(super) place: (u64, u64),
-    /// The generation of the state engine that holds the snapshot durably.
+    /// The store generation (a numbered store directory) into which the snapshot was imported.
     pub(super) generation: u64,
 }
 
@@ -119,8 +119,8 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
     persisted
 }
 
-/// Whether a message must wait for the log write, because it reports a vote or entries that a
-/// restart must not lose.
+/// Whether a raft message may be sent only after the log write is durable, because it reports a
+/// vote or entries that a restart must not lose.
 pub(super) fn waits_for_disk(message: &peer::Message) -> bool {
     use peer::MessageType::{
         MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse,
