@@ -17,14 +17,14 @@ use crate::store::Reader;
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
-/// The number of most recent revisions whose keys are compared.
+/// The number of most recent revisions whose keys are checksummed to compare two stores' histories.
 const COMPARED_REVISIONS: i64 = 1000;
 
 /// Checksums of what a store still has of the writes up to a revision. Comparing the witnesses of
 /// two stores shows whether they share a history.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Witness {
-    /// The checksum of the witnessed revision's writes; `None` if some may have been compacted.
+    /// The checksum of the writes at the compared revision; `None` if some may have been compacted.
     writes: Option<u32>,
     /// The modification revision and checksum of each key that the last `COMPARED_REVISIONS`
     /// revisions wrote.
@@ -65,8 +65,8 @@ impl Witness {
         })
     }
 
-    /// Returns whether the store of `newer` continues this witness's store, which ends at
-    /// `revision`; `None` if a compaction has removed the evidence.
+    /// Returns whether the store with the checksums `newer` continues the history of this witness's
+    /// store, which ends at `revision`; `None` if a compaction has removed the evidence.
     fn is_continued_by(&self, newer: &Witness, revision: i64) -> Option<bool> {
         if !newer.keys.is_subset(&self.keys) {
             return Some(false);
@@ -84,8 +84,9 @@ impl Replica {
         self.read_whole(|reader| Witness::of(reader, revision.max(1))).ok().flatten()
     }
 
-    /// Returns whether the witnesses from members that are ahead show that their stores continue
-    /// this store, which ends at `revision`. A contradiction is recorded as a fork. This blocks.
+    /// Returns whether the stores of members that are ahead continue the history of this store,
+    /// which ends at `revision`. `newer` has their checksums. A mismatch is recorded as a forked
+    /// history. This blocks.
     #[doc(hidden)]
     pub fn is_continued_by(&self, newer: &[Witness], revision: i64) -> bool {
         let Some(own) = self.witness(revision) else { return false };

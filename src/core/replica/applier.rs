@@ -28,10 +28,10 @@ use kat_proto::ids::Revision;
 /// proposals with "too many requests", and a follower drops appends, which its leader resends.
 pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// The store is flushed after applying entries of 1/64 of its size, but at least this many bytes
-/// and at most `UNFLUSHED_BYTES_MAX`. Unflushed entries cost replay time after a crash, space in
-/// the log, and memory. But each flush creates a file, and a large store should not consist of
-/// small files.
+/// The lower bound of the flush threshold. The store is flushed after it has applied entries of
+/// 1/64 of its size, but at least this many bytes and at most `UNFLUSHED_BYTES_MAX`. Unflushed
+/// entries cost replay time after a crash, space in the log, and memory. But each flush creates a
+/// file, and a large store should not consist of small files.
 const UNFLUSHED_BYTES_MIN: usize = 2 << 20;
 const UNFLUSHED_BYTES_MAX: usize = 12 << 20;
 /// The minimum bytes of entries between two flushes when there is memory and disk space to spare. A
@@ -45,9 +45,10 @@ pub struct Applier {
     slow_after: Duration,
     shared: Arc<ReplicaState>,
     compactor: Compactor,
-    /// The meter of the connection that requested the last compaction, which pays for the purge.
+    /// The CPU meter of the connection that requested the last compaction. The time spent deleting
+    /// the compacted rows is charged to it.
     purge_meter: Meter,
-    /// The cost of each command in the last applied entry.
+    /// The estimated work of each command in the last applied entry.
     costs: Vec<Cost>,
     /// The bytes and the number of the entries that were applied since the last flush.
     unflushed: usize,
@@ -128,8 +129,8 @@ impl Applier {
         }
     }
 
-    /// Purges one slice of compacted rows, if a slice is due. Returns the time until the next
-    /// slice; `None` if there is nothing left to purge.
+    /// Deletes one batch of compacted rows from disk, if one is due. Returns the time until the
+    /// next batch; `None` if no compacted rows are left.
     pub fn maybe_purge(&mut self) -> Option<Duration> {
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
@@ -149,7 +150,7 @@ impl Applier {
         self.compactor.time_to_next_slice(self.shared.now())
     }
 
-    /// Whether a purge of compacted rows or a flush is due.
+    /// Whether the applier should now delete compacted rows, or request a flush of the store.
     pub(super) fn is_purge_or_flush_due(&self) -> bool {
         self.compactor.is_due(self.shared.now()) || self.is_flush_due()
     }

@@ -51,13 +51,14 @@ struct QueuedChange {
     change: Option<Change>,
     /// The encoded command that the store applies.
     entry: Vec<u8>,
-    /// The proposal number of the caller on this member; `None` for a forwarded change.
+    /// The local proposal id under which the change's caller waits; `None` for a forwarded change.
     count: Option<u64>,
     check: Option<ChangeCheck>,
     /// The last attempt by the caller's member to propose this change.
     attempt: Option<Attempt>,
-    /// Whether an attempt may take effect although another change came first: it went to a leader
-    /// that may run etcd or kat 0.5.0, or it may be in a snapshot.
+    /// Whether an earlier attempt may take effect although another membership change came first.
+    /// That is possible if the attempt went to a leader that may run etcd or kat 0.5.0, or may be
+    /// in a snapshot.
     is_in_doubt: bool,
 }
 
@@ -87,8 +88,9 @@ impl ChangeQueue {
         });
     }
 
-    /// Proposes the entry that finishes a migration, if this member is the leader, the membership
-    /// still equals `members`, and no change is pending. Later changes wait until it is applied.
+    /// Proposes the entry that finishes a migration from etcd, if this member is the leader, the
+    /// membership still equals `members`, and no membership change is pending. Later changes wait
+    /// until the entry is applied.
     pub(super) fn propose_migration_finish(
         &mut self,
         members: &Membership,
@@ -145,8 +147,8 @@ impl ChangeQueue {
         }
     }
 
-    /// Assumes that unseen entries up to `index` changed the membership. Those are the entries from
-    /// before a restart, or in a snapshot.
+    /// Skips the committed entries up to `index` that this queue has not seen, from before a
+    /// restart or in a snapshot. They are assumed to have changed the membership.
     fn skip_to(&mut self, index: LogIndex) {
         if self.committed < index {
             (self.committed, self.last_change) = (index, index);
@@ -216,7 +218,8 @@ impl ChangeQueue {
         }
     }
 
-    /// Drops the changes whose callers have gone, and forwarded changes with an outdated check.
+    /// Drops the changes whose callers no longer wait, and forwarded changes that have timed out or
+    /// were checked against an outdated member list.
     fn forget_outdated(&mut self, shared: &ReplicaState, now: Duration) {
         let is_current = |it: Attempt| self.last_change <= it.checked_at && now < it.deadline;
         self.waiting.retain(|waiting| match (waiting.count, waiting.change) {

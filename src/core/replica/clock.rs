@@ -37,8 +37,8 @@ impl dyn Clock + '_ {
     }
 }
 
-/// The system's boot-time clock, which also counts a suspend. Lease timing leaves such pauses out
-/// (`leases/time.rs`).
+/// The system's monotonic clock `CLOCK_BOOTTIME`, which keeps running during a suspend. Lease
+/// deadlines exclude such pauses (`leases/time.rs`).
 #[derive(Debug, Default)]
 pub struct SystemClock;
 

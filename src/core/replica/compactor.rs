@@ -7,28 +7,29 @@ use super::clock::unix_seconds;
 use super::shared::ReplicaState;
 use crate::store::{FinishedPurge, Reader, Store};
 
-/// The pause after each purged slice when there is nothing to apply. It limits purging to a
-/// fraction of one core, however many rows there are.
+/// The pause after each batch of deleted compacted rows when there is nothing to apply. It limits
+/// that work to a fraction of one core, however many rows there are.
 const IDLE_SLICE_PAUSE: Duration = Duration::from_millis(2);
-/// The delay before a full store purges the compacted rows that it has kept for lists in progress.
-/// A list that has read nothing during the delay loses those rows.
+/// The delay before a full store deletes the compacted rows that it has kept for range reads in
+/// progress. A read that has made no progress during the delay loses those rows.
 const REPEAT_PURGE_AFTER: Duration = Duration::from_secs(10);
 
-/// Schedules the purge of compacted rows, one slice at a time.
+/// Schedules the purge, the deletion of compacted rows from disk, one batch at a time.
 pub(super) struct Compactor {
     is_behind: bool,
-    /// The time at which the compaction that is being purged took effect.
+    /// The time at which the compaction whose rows are being deleted took effect.
     began: Option<Duration>,
-    /// The configured pause after each slice, which holds even while entries are applied.
+    /// The configured pause after each batch of deleted rows, which holds even while entries are
+    /// applied.
     pause: Option<Duration>,
-    /// When the next slice may be purged.
+    /// The earliest time at which the next batch of compacted rows may be deleted.
     due: Duration,
-    /// When to check again for rows that the last purge has kept for lists in progress.
+    /// When to check again for compacted rows that were kept for range reads in progress.
     repeat_at: Option<Duration>,
 }
 
 impl Compactor {
-    /// Creates a compactor that resumes any purge from before the restart.
+    /// Creates a compactor that resumes any deletion of compacted rows from before the restart.
     pub(super) fn new(reader: &Reader, pause: Option<Duration>) -> Compactor {
         let is_behind = reader.purged_revision() != reader.compact_revision();
         Compactor {
@@ -45,24 +46,25 @@ impl Compactor {
         *self = Compactor::new(reader, self.pause);
     }
 
-    /// Records that a compaction was applied, so that its rows are purged.
+    /// Records that a compaction was applied, so that its rows are deleted from disk.
     pub(super) fn on_compacted(&mut self, now: Duration) {
         self.is_behind = true;
         self.began.get_or_insert(now);
     }
 
-    /// Whether a slice may be purged now.
+    /// Whether the next batch of compacted rows may be deleted now.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.is_behind && now >= self.due
     }
 
-    /// Returns how long an idle applier waits before the next slice; `None` if no purge is pending.
+    /// Returns how long an idle applier waits before it deletes the next batch of compacted rows;
+    /// `None` if there are none.
     pub(super) fn time_to_next_slice(&self, now: Duration) -> Option<Duration> {
         let next = if self.is_behind { Some(self.due) } else { self.repeat_at };
         next.map(|next| next.saturating_sub(now).max(IDLE_SLICE_PAUSE))
     }
 
-    /// Purges a slice, if one is due. Returns true if that slice finished the purge.
+    /// Deletes a batch of compacted rows, if one is due. Returns true if that batch was the last.
     pub(super) fn maybe_purge(&mut self, store: &mut Store, shared: &ReplicaState) -> bool {
         let began = shared.now();
         if self.repeat_at.is_some_and(|at| at <= began) {
@@ -87,7 +89,7 @@ impl Compactor {
     }
 }
 
-/// Updates the metrics and logs a line for a compaction whose purge has finished.
+/// Updates the metrics and logs a line after all rows of a compaction have been deleted.
 fn report_purge(purged: FinishedPurge, took: Duration, shared: &ReplicaState) {
     let FinishedPurge { revision, rows, hash } = purged;
     let counters = &shared.counters;

@@ -19,7 +19,8 @@ use kat_proto::kat::log::{ClusterVersion, Stamp};
 const COMMAND_BUFFER_BYTES: usize = 512;
 
 impl ReplicaState {
-    /// Encodes a request as a proposal. `count` is the proposal number, or 0 if no caller waits.
+    /// Encodes a request as a raft proposal. `count` is the local proposal id under which the
+    /// caller waits, or 0 if no caller waits.
     pub(super) fn encode(
         &self,
         count: u64,
@@ -29,8 +30,8 @@ impl ReplicaState {
         self.encode_stamped(count, caller, request, self.journal.stamp(&*self.clock).as_ref())
     }
 
-    /// Encodes a request as a proposal with the given time and client address. An entry in etcd's
-    /// format has no field for that stamp.
+    /// Encodes a request as a raft proposal with `stamp`, the time and client address for the
+    /// backup archive. An entry in etcd's format has no field for the stamp.
     pub(super) fn encode_stamped(
         &self,
         count: u64,
@@ -73,7 +74,8 @@ impl ReplicaState {
         proposals.into_iter().map(Proposal::into_entry).collect()
     }
 
-    /// Returns the proposal number in `id`, if this member has proposed it since its last start.
+    /// Returns the local proposal id in the cluster-wide `id`, if this member has made that
+    /// proposal since its last start.
     pub(super) fn own_proposal_number(&self, id: ProposalId) -> Option<u64> {
         match id.member {
             MemberId(0) => self.migration.count(id.count),
@@ -101,7 +103,7 @@ impl Replica {
     /// release of stock etcd.
     ///
     /// # Errors
-    /// The entry is not known to be committed.
+    /// Fails if the proposal is refused or times out; the entry may still be committed.
     #[doc(hidden)]
     pub async fn announce_release(&self, release: Option<Release>) -> Outcome {
         let shared = self.shared();
@@ -114,10 +116,10 @@ impl Replica {
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }
 
-    /// Records durably that this member may not go back to etcd. This blocks.
+    /// Records durably that this member may no longer be rolled back to etcd. This blocks.
     ///
     /// # Errors
-    /// The member has stopped.
+    /// Fails if the member has stopped.
     #[doc(hidden)]
     pub fn close_way_back(&self) -> Result<(), Unavailable> {
         let log = self.shared().migration.log.upgrade().ok_or(Unavailable::Stopped)?;
@@ -126,18 +128,20 @@ impl Replica {
             .ok_or(Unavailable::Stopped)
     }
 
-    /// Whether this member has begun to finish a migration, and so may not go back to etcd.
+    /// Whether this member has begun to finish its migration, which forbids a rollback to etcd.
     #[doc(hidden)]
     pub fn is_way_back_closed(&self) -> bool {
         let log = self.shared().migration.log.upgrade();
         log.is_some_and(|log| transfer::is_way_back_closed(&*log))
     }
 
-    /// Proposes the entry that ends the compatible phase and sets the cluster version. All members
-    /// must have recorded that they may not go back to etcd.
+    /// Proposes the entry that finishes the migration from etcd: the log switches to kat's entry
+    /// format, and the cluster version becomes `version`. All members must first have recorded that
+    /// they may not be rolled back to etcd.
     ///
     /// # Errors
-    /// `LeaderChanged` if this member is not the leader, or the membership is no longer `members`.
+    /// Fails with `LeaderChanged` if this member is not the leader, or the membership is no longer
+    /// `members`.
     #[doc(hidden)]
     pub async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
         let outcome = self.submit_finish(members, version)?;

@@ -19,9 +19,9 @@ pub(super) struct Crash {
 }
 
 impl Crash {
-    /// Runs `work` and records any panic; `None` if the member has crashed, now or earlier. A lock
-    /// that the caller holds is kept until the panic is recorded, so its next holder sees the
-    /// crash.
+    /// Runs `work`, and catches and records any panic; `None` if the member has crashed, now or
+    /// earlier. A lock that the caller holds is kept until the panic is recorded, so the lock's
+    /// next holder sees the crash.
     pub(super) fn run_unless_crashed<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         if self.reason.get().is_some() {
             return None;

@@ -29,7 +29,7 @@ use kat_proto::kat::log::LeaseExpire;
 use kat_proto::kat::log::command::Request;
 use kat_proto::kat::{CONF_CHANGE_TAG, peer};
 
-/// The output of one turn of the driver: what to send, write, apply and read.
+/// The driver's output for one batch of inputs: what to send, write, apply and read.
 #[derive(Debug, Default)]
 pub struct Outbox {
     /// Messages to send to other members at once.
@@ -40,7 +40,7 @@ pub struct Outbox {
     pub restored: Option<RestoredStore>,
     /// Committed entries for the applier.
     pub committed: Vec<CommittedEntry>,
-    /// Entries to read from the log's disk, without delaying the next turn.
+    /// Requests to read old log entries from disk, which must not block the driver.
     pub fetches: Vec<Fetch>,
     /// Whether the member was asked to stop, and has nothing left to wait for.
     pub stop: bool,
@@ -57,7 +57,7 @@ const EXPIRE_LEASES_MAX: usize = 500;
 /// The number of keys at which an expiry entry takes no further lease. All writes and linearizable
 /// reads wait while that entry is applied.
 const EXPIRE_KEYS_MAX: usize = 10_000;
-/// The age, in ticks, at which an unanswered proposal may be lost and may release its ticket.
+/// The ticks after which an unanswered proposal may count as lost and free its admission permit.
 const PROPOSAL_LOST_TICKS: u32 = 3;
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -127,12 +127,12 @@ impl Driver {
         }
     }
 
-    /// Stops reporting stalls to raft, so that the simulator can repeat a run made without them.
+    /// Stops reporting stalls to raft, for simulator runs that were recorded without such reports.
     pub fn ignore_stalls(&mut self) {
         self.acts_on_stalls = false;
     }
 
-    /// Returns the time until the next tick, for which the driver is idle unless an input arrives.
+    /// Returns the time until the next raft tick: how long the driver may sleep without an input.
     pub fn patience(&self, now: Duration) -> Duration {
         self.next_tick.saturating_sub(now)
     }
@@ -221,7 +221,7 @@ impl Driver {
         }
     }
 
-    /// Handles one of the less frequent inputs.
+    /// Handles one input of any kind except proposals, reads and completed log writes.
     fn handle_input(&mut self, input: Input, now: Duration) {
         match input {
             Input::Message(message) => self.on_message(message, now),
@@ -264,7 +264,8 @@ impl Driver {
         }
     }
 
-    /// Reports to raft that a message to the member `to` could not be sent.
+    /// Reports to raft that a message to the member `to` could not be sent. `is_snapshot` says that
+    /// it was a `MsgSnapshot`.
     pub fn lost(&mut self, to: MemberId, is_snapshot: bool) {
         self.core.on_unreachable(to);
         if is_snapshot {
@@ -283,7 +284,7 @@ impl Driver {
     }
 
     /// Offers raft the leader's snapshot. An unneeded snapshot is returned as the error, because
-    /// freeing a large store is slow and a turn must not block.
+    /// freeing a large store is slow and the driver must not block.
     fn restore(&mut self, received: Box<ReceivedSnapshot>) -> Result<(), Box<ReceivedSnapshot>> {
         if !self.core.restore(received.message.clone(), received.restored.generation) {
             return Err(received);
@@ -313,8 +314,8 @@ impl Driver {
         self.core.role().leader.is_some() && !self.core.is_transferring()
     }
 
-    /// Whether raft accepts forwarded proposals now. Their senders are paced only by their own
-    /// stores, so a leader whose applier lags must hold them back itself.
+    /// Whether proposals that followers have forwarded may be passed to raft now. Followers are
+    /// paced only by their own stores, so a leader whose applier lags must hold them back itself.
     fn may_take_forwarded(&self) -> bool {
         let is_behind = self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
         self.may_propose() && !(is_behind && self.core.role().is_leader)
@@ -454,10 +455,10 @@ impl Driver {
         });
     }
 
-    /// Times the leases while this member is the leader, and expires those that are due.
+    /// Tracks lease deadlines while this member is the leader, and expires the leases that are due.
     ///
-    /// - Timing starts once the first entry of the term is applied. An earlier leader's revocations
-    ///   are applied by then, so no client can renew a lease that is already revoked.
+    /// - Tracking starts once the first entry of the term is applied. An earlier leader's
+    ///   revocations are applied by then, so no client can renew a lease that is already revoked.
     /// - An expiry is never forwarded: only the leader's clock may expire a lease.
     fn maintain_leases(&mut self, now: Duration) {
         let role = self.core.role();
@@ -494,7 +495,7 @@ impl Driver {
         self.checkpoints.propose(&mut self.core, &self.shared, now);
     }
 
-    /// Proposes one batch of expired leases: many with few keys, or one with any number of keys.
+    /// Proposes one entry that revokes expired leases: many with few keys, or one with many keys.
     fn expire_leases(&mut self, now: Duration) {
         let ReplicaState { lessor, reader, .. } = &*self.shared;
         self.next_expiry = now + EXPIRE_EVERY;
@@ -576,7 +577,7 @@ impl Driver {
     }
 }
 
-/// Whether every member of this version can apply all commands that a message proposes.
+/// Whether this version of kat can apply all commands that a peer's message proposes.
 fn has_known_commands(message: &peer::Message) -> bool {
     let is_known = |entry: &peer::Entry| match entry.r#type() {
         peer::EntryType::Normal => {

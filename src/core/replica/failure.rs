@@ -2,22 +2,22 @@
 
 use crate::store::{Rejection, Reply};
 
-/// A temporary reason for which the member cannot serve a call. The client may retry.
+/// A temporary reason for which the member cannot serve a request. The client may retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// There is no raft leader.
     #[error("no raft leader")]
     NoLeader,
-    /// The raft leader changed while the call waited.
+    /// The raft leader changed while the request waited.
     #[error("the raft leader changed")]
     LeaderChanged,
     /// The member is stopping.
     #[error("the member is stopping")]
     Stopped,
-    /// The call timed out. A write may still be applied.
+    /// The request timed out. A write may still be applied.
     #[error("timed out")]
     TimedOut,
-    /// There was no raft leader until the call's deadline, so nothing was proposed.
+    /// There was no raft leader until the request's deadline, so nothing was proposed.
     #[error("there was no raft leader to propose it to")]
     NotProposed,
     /// Too many requests are already waiting.
@@ -25,10 +25,10 @@ pub enum Unavailable {
     Overloaded,
 }
 
-/// The reason why a call to the replica has failed.
+/// The reason why a request to the replicated store has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The member cannot serve the call now; the client may retry.
+    /// The member cannot serve the request now; the client may retry.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
     /// The store rejected the request.

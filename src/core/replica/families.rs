@@ -5,14 +5,14 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry,
 };
 
-/// Registers a family of counters.
+/// Creates a Prometheus counter vector with the given `labels`, and adds it to the registry `on`.
 pub fn counters(on: &Registry, name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     let family = IntCounterVec::new(Opts::new(name, help), labels).expect("the name is good");
     on.register(Box::new(family.clone())).expect("no other has this name");
     family
 }
 
-/// Registers a family of histograms.
+/// Creates a Prometheus histogram vector with the given `labels`, and adds it to the registry `on`.
 pub fn histograms(
     on: &Registry,
     name: &str,
@@ -26,7 +26,7 @@ pub fn histograms(
     family
 }
 
-/// Registers a family of gauges.
+/// Creates a Prometheus gauge vector with the given `labels`, and adds it to the registry `on`.
 pub fn gauges(on: &Registry, name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
     let family = IntGaugeVec::new(Opts::new(name, help), labels).expect("the name is good");
     on.register(Box::new(family.clone())).expect("no other has this name");

@@ -9,7 +9,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The longest delay of an admitted write. It is well below the 5 s timeout of most clients.
+/// The longest time that a client's write waits for a store flush on a nearly full disk. It is well
+/// below the 5 s timeout of most clients.
 pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The ratio of the free disk space to the allowed unflushed bytes. A table rewrite leaves a
@@ -21,7 +22,7 @@ const FREE_PER_LAG_BYTE: u64 = 16;
 #[derive(Default)]
 pub(super) struct FlushLag {
     bytes: AtomicU64,
-    /// The free space of the store's disk at the last request, in bytes.
+    /// The free space of the store's disk when the last flush was requested, in bytes.
     free_bytes: AtomicU64,
 }
 
@@ -33,14 +34,16 @@ impl FlushLag {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Runs `flush`, and then subtracts the bytes of all requests from before it began.
+    /// Runs `flush`, and then removes from the lag the bytes whose flush was requested before it
+    /// began.
     pub(super) fn run_flush(&self, flush: impl FnOnce()) {
         let covered = self.bytes.load(Ordering::Relaxed);
         flush();
         self.bytes.fetch_sub(covered, Ordering::Relaxed);
     }
 
-    /// Returns whether writes must wait for the next flush.
+    /// Whether the unflushed bytes are too many for the free disk space, so that writes must wait
+    /// for the next flush.
     pub(super) fn is_excessive(&self) -> bool {
         let allowed = self.free_bytes.load(Ordering::Relaxed) / FREE_PER_LAG_BYTE;
         allowed < self.bytes.load(Ordering::Relaxed)

@@ -21,13 +21,16 @@ use kat_proto::ids::LogIndex;
 /// restart when writes are rare, at a negligible cost.
 const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
-/// The free disk space, in bytes, below which flushes are minimal in size and follow each purge.
+/// The free disk space, in bytes, below which the store is flushed as early as possible, and after
+/// each deletion of compacted rows.
 pub(super) const SPARE_DISK_BYTES: u64 = 256 << 20;
 
-/// The free disk space, in bytes, below which the log need not keep the entries of the last flush.
+/// The free disk space, in bytes, below which the raft log may be truncated up to the last store
+/// flush, instead of the flush before it.
 const LOW_DISK_BYTES: u64 = 16 << 20;
-/// The first pause between flushes after a purge on a nearly full disk: table rewrites may need the
-/// space that the log frees. Also the polling interval while urgent rewrites are blocked.
+/// The initial interval between flushes after compacted rows were deleted on a nearly full disk:
+/// RocksDB table rewrites may need the space that the log frees. Also the polling interval while
+/// urgent rewrites are blocked.
 const LOW_DISK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Flushes the store, and reports the flushed index to the driver.
@@ -37,7 +40,7 @@ pub(super) struct Flusher {
     durable: LogIndex,
     /// The store's size in use, in bytes, at the last report to the driver.
     in_use: i64,
-    /// The longest wait before the flusher's next turn.
+    /// The longest wait before the next flush.
     pub(super) pause: Duration,
 }
 
@@ -51,8 +54,9 @@ impl Flusher {
         Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_EVERY }
     }
 
-    /// Whether the log should be upgraded to the newest format, which all members now support. The
-    /// store must be flushed first, because its format makes an earlier release refuse to start.
+    /// Whether the raft log should be upgraded to segment files, which all members now support. The
+    /// store must be flushed first, because its format number makes an earlier release refuse to
+    /// start.
     pub(super) fn is_upgrade_due(&self) -> bool {
         self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
     }
@@ -81,8 +85,9 @@ impl Flusher {
         free
     }
 
-    /// Waits until the next flush is due. Returns false when the member stops. If a long read that
-    /// has frozen the engine blocks urgent table rewrites, the wait ends with that read.
+    /// Waits until the next flush is due. Returns false when the member stops. If urgent RocksDB
+    /// table rewrites are blocked by a long read of a frozen engine view, the wait ends with that
+    /// read.
     pub(super) fn await_turn(&self, flushes: &Queue<()>) -> bool {
         let (reader, mut left) = (&self.shared.reader, self.pause);
         while !left.is_zero() && reader.awaits_space() {
@@ -92,8 +97,8 @@ impl Flusher {
         flushes.wait(Some(left))
     }
 
-    /// Flushes the store if entries were applied since the last flush, upgrades the log if that is
-    /// due, and removes replaced stores.
+    /// Flushes the store if entries were applied since the last flush, upgrades the raft log's
+    /// format if that is due, and deletes old stores that snapshots have replaced.
     pub(super) fn turn(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.pause = FLUSH_EVERY.min(2 * self.pause);

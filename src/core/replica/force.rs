@@ -9,7 +9,8 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, ProposalId, Term};
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 
-/// Applies the committed entries after `position`. Returns the last applied index and term.
+/// Applies to the store the committed log entries after `position`. Returns the last applied index
+/// and term.
 pub(super) fn replay(
     log: &Log,
     (store, journal): (&mut Store, &Journal),

@@ -8,17 +8,17 @@ use crate::consensus::History;
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 
-/// The origin of this member's cluster, as far as this member knows it.
+/// The fingerprint of how this member's cluster began (`History`), as far as this member knows it.
 pub(super) struct OwnHistory {
     known: Mutex<Option<History>>,
-    /// Held while the history is written, so that readers do not wait for the disk.
+    /// Held while the cluster's fingerprint is written, so that readers do not wait for the disk.
     writing: Mutex<()>,
-    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    /// The raft log's engine. Weak, so that a stopped member's handle does not keep it locked.
     log: Weak<dyn Engine>,
 }
 
 impl OwnHistory {
-    /// Reads the history that a log records, if any.
+    /// Reads the cluster's fingerprint from a raft log, if the log has one.
     pub(super) fn read(log: &Arc<dyn Engine>) -> OwnHistory {
         let known = Mutex::new(History::read(&**log));
         OwnHistory { known, writing: Mutex::default(), log: Arc::downgrade(log) }
@@ -28,7 +28,8 @@ impl OwnHistory {
         *self.known.lock()
     }
 
-    /// Stores `history`, unless the known history is complete or conflicts with it. This blocks.
+    /// Stores `history` as the cluster's fingerprint, unless the known fingerprint is complete or
+    /// conflicts with it. This blocks.
     pub(super) fn adopt(&self, history: History) {
         let _writing = self.writing.lock();
         let is_open = self.get().is_none_or(|own| own.run == 0 && !own.conflicts_with(history));
@@ -38,7 +39,8 @@ impl OwnHistory {
         }
     }
 
-    /// Adds the checksum of the cluster's first command, if the log has that command. This blocks.
+    /// Adds the checksum of the cluster's first command to the cluster's fingerprint, if that
+    /// command is applied and in the log. This blocks.
     pub(super) fn complete(&self, applied: LogIndex) {
         if let Some(own) = self.get().filter(|own| own.run == 0)
             && let Some(run) =

@@ -31,22 +31,22 @@ use crate::store::{self, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{self, MessageType};
 
-/// The maximum bytes of proposals that wait for a turn; further ones get "too many requests". Every
-/// tick takes all of them. The same limit applies again to proposals that wait for a leader.
+/// The maximum bytes of proposals that wait for the driver; further ones get "too many requests".
+/// Every tick takes all of them. The same limit applies again to proposals that wait for a leader.
 pub(super) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
-/// The maximum number of reads that wait for a turn. A further read is dropped, and its caller sees
-/// a timeout.
+/// The maximum number of linearizable reads that wait for the driver. A further read is dropped,
+/// and its caller sees a timeout.
 const QUEUED_READS_MAX: usize = 1 << 17;
 
-/// The maximum bytes of peer messages that wait for a turn; above it, the peer connections wait.
-/// Forwarded proposals have a separate budget of this size, because they wait for the disk and
-/// acknowledgements must not.
+/// The maximum bytes of peer messages that wait for the driver; above it, the peer connections
+/// wait. Forwarded proposals have a separate budget of this size, because they wait for the disk
+/// and acknowledgements must not.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// How long a leader batches proposals after it has written an entry that is not committed yet.
 const BATCHING_DELAY_MAX: Duration = Duration::from_millis(3);
 
-/// An event or a request that the driver handles in a turn.
+/// An event or a request for the driver, which runs raft.
 #[derive(Debug)]
 pub enum Input {
     /// A raft message from another member.
@@ -64,7 +64,8 @@ pub enum Input {
     Probe(oneshot::Sender<LogIndex>),
     /// A membership change and its command. `None` is an update of peer URLs, which raft ignores.
     Change(Option<Change>, Proposal),
-    /// A request to finish a migration, valid only if the membership still equals the first field.
+    /// A request to finish the migration from etcd, valid only if the membership still equals the
+    /// first field.
     Finish(Membership, Proposal),
     /// The store has applied (true) or rejected (false) the membership change at this index.
     Changed(LogIndex, bool),
@@ -125,16 +126,16 @@ pub struct Inbox {
 
 #[derive(Default)]
 struct Queue {
-    /// Whether this member is the leader, so that the writer's turns take the proposals.
+    /// Whether this member is the leader, so that the log writer's thread takes the proposals.
     leads: AtomicBool,
     waiting: Mutex<InboxState>,
     driver: Condvar,
     writer: Condvar,
     /// Wakes the thread of the peer connections.
     peers: Notify,
-    /// Whether the thread of the peer connections runs turns of the driver.
+    /// Whether the thread of the peer connections runs the driver for incoming messages.
     has_peers: AtomicBool,
-    /// Notified when a turn has taken the waiting messages, which makes room for more.
+    /// Notified when the driver has taken the waiting messages, which makes room for more.
     space: Notify,
 }
 
@@ -148,9 +149,10 @@ struct InboxState {
     proposals: Vec<Proposal>,
     proposal_bytes: usize,
     reads: Vec<oneshot::Sender<LogIndex>>,
-    /// Whether new reads wait for another input to wake the driver.
+    /// Whether new reads are queued without waking the driver, as during a ReadIndex round.
     reads_wait: bool,
-    /// Whether proposals are held back for the next batch. The writer is busy then, or wakes soon.
+    /// Whether proposals are held back to form a larger batch. The log writer is then busy, or
+    /// wakes soon.
     gathers: bool,
     writes: Vec<LogWrite>,
     /// Whether the writer is busy. It takes the waiting proposals when it has finished.
@@ -162,7 +164,8 @@ struct InboxState {
     has_ended: bool,
 }
 
-/// A guard that delays the wake-up for this thread's proposals until the guard is dropped.
+/// A guard that lets this thread queue proposals without waking the driver, so that they share one
+/// batch. Dropping the guard wakes the driver.
 pub(super) struct DelayedWake(Inbox, ThreadId);
 
 impl Drop for DelayedWake {
@@ -193,7 +196,8 @@ impl InboxState {
         inputs
     }
 
-    /// Whether no input needs the driver's thread now.
+    /// Whether the driver's thread may sleep, because no queued input needs it. `leads` says that
+    /// this member is the leader, whose log writer takes the proposals.
     fn is_quiet(&self, leads: bool) -> bool {
         self.inputs.is_empty()
             && (self.reads_wait || self.reads.is_empty())
@@ -212,9 +216,8 @@ impl Inbox {
         Inbox { queue: Arc::new(queue) }
     }
 
-    /// Sets whether this member is, or is about to be, the leader, whose writer takes the
-    /// proposals. After a step-down, the next tick takes the proposals that were left to the
-    /// writer.
+    /// Sets whether this member is, or is about to be, the leader. On a leader, the log writer's
+    /// thread takes the proposals. After a step-down, the next tick takes those that are left.
     pub(super) fn set_leads(&self, leads: bool) {
         self.queue.leads.store(leads, Ordering::Relaxed);
     }
@@ -230,12 +233,13 @@ impl Inbox {
         inputs
     }
 
-    /// Takes the inputs for the writer's turn after a sync: all but proposals being batched.
+    /// Takes the inputs that the log writer's thread passes to the driver after a sync: all except
+    /// proposals that are still being batched.
     pub(super) fn take_after_write(&self) -> Vec<Input> {
         self.take_if(|_| true)
     }
 
-    /// Takes the inputs for a turn on another thread than the writer's: all except proposals that
+    /// Takes the driver's inputs on any thread but the log writer's: all except the proposals that
     /// the writer will take.
     pub(super) fn take_outside_writer(&self) -> Vec<Input> {
         self.take_if(|waiting| !waiting.is_writing)
@@ -303,8 +307,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Delays the wake-up for this thread's proposals until the returned guard is dropped; `None`
-    /// if this thread already has such a guard.
+    /// Lets this thread queue proposals without waking the driver, until the returned guard is
+    /// dropped; `None` if this thread already has such a guard.
     pub(super) fn delay_wake(&self) -> Option<DelayedWake> {
         let (thread, mut waiting) = (thread::current().id(), self.lock());
         (!waiting.delaying.contains(&thread)).then(|| {
@@ -325,7 +329,8 @@ impl Inbox {
         }
     }
 
-    /// Queues a read for the driver. Drops the read if the inbox is closed or full.
+    /// Queues a linearizable read, whose read index is sent to `answer`. Drops the read if the
+    /// inbox is closed or full.
     pub(super) fn read(&self, answer: oneshot::Sender<LogIndex>) {
         let mut waiting = self.lock();
         if !waiting.is_closed && waiting.reads.len() < QUEUED_READS_MAX {
@@ -371,7 +376,7 @@ impl Inbox {
         None
     }
 
-    /// Returns a future that completes when a turn has taken the waiting messages.
+    /// Returns a future that completes when the driver has taken the queued peer messages.
     pub(super) fn await_space(&self) -> Notified<'_> {
         self.queue.space.notified()
     }
@@ -382,7 +387,7 @@ impl Inbox {
         self.queue.driver.notify_one();
     }
 
-    /// Queues a turn's log writes for the writer. If their commit needs other members
+    /// Queues raft log writes for the writer. If their commit needs other members
     /// (`awaits_commit`), further proposals are batched meanwhile.
     pub(super) fn write(&self, writes: Vec<LogWrite>, awaits_commit: bool) {
         let mut waiting = self.lock();
@@ -399,8 +404,9 @@ impl Inbox {
         }
     }
 
-    /// Blocks until the writer has work. An empty result means that proposals wait, and the writer
-    /// should run a turn of the driver. `None` means that the member has stopped.
+    /// Blocks until the log writer has work, and returns the queued writes. An empty result means
+    /// that proposals wait, and the writer should run the driver. `None` means that the member has
+    /// stopped.
     pub(super) fn await_writes(&self) -> Option<Vec<LogWrite>> {
         let mut waiting = self.lock();
         waiting.is_writing = false;
@@ -432,7 +438,7 @@ impl Inbox {
         self.lock().is_closed
     }
 
-    /// Makes the driver's and the writer's threads exit, after the driver's last turn.
+    /// Makes the driver's and the log writer's threads exit, and drops the queued reads.
     pub(super) fn end(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
@@ -444,7 +450,7 @@ impl Inbox {
         self.queue.writer.notify_all();
     }
 
-    /// Whether the driver has run its last turn.
+    /// Whether the inbox was shut down, so that the driver handles no more inputs.
     pub(super) fn has_ended(&self) -> bool {
         self.lock().has_ended
     }

@@ -28,20 +28,24 @@ use kat_proto::kat::archive::Revision;
 use kat_proto::kat::log::Stamp;
 use kat_proto::mvccpb::KeyValue;
 
-/// The maximum bytes of keys and values in the journal. At a quarter, the archive uploads early.
+/// The maximum bytes of keys and values that the journal keeps for the backup archive. At a quarter
+/// of this size, an upload starts early.
 const JOURNAL_BYTES_MAX: usize = 32 << 20;
-/// The maximum number of revisions whose timestamps are kept, and of lease grants.
+/// The maximum number of revisions whose timestamps the journal keeps. The same limit applies to
+/// its lease grants.
 const REVISIONS_MAX: usize = 128 << 10;
 /// How many uploaded revisions keep their timestamps, for queries that do not read the archive.
 const UPLOADED_TIMESTAMPS_MAX: usize = 16 << 10;
-/// The maximum number of frozen engine views; `HOLD_TIME_MAX` is how long each may keep its disk
-/// space. Beyond either limit, the archive gets a gap.
+/// The maximum number of frozen engine views that keep compacted revisions for the backup archive.
+/// `HOLD_TIME_MAX` is how long each may keep its disk space. Beyond either limit, the archive gets
+/// a gap.
 const HOLDS_MAX: usize = 64;
 const HOLD_TIME_MAX: Duration = Duration::from_secs(300);
 /// The memory, in bytes, of a changed key in addition to its key and value.
 const KEY_OVERHEAD_BYTES: usize = 160;
 
-/// The recent revisions of a member, with their times and authors, kept until the archive has them.
+/// The recent revisions of a member, with their times and authors, kept until they are uploaded to
+/// the backup archive.
 #[derive(Default)]
 pub struct Journal {
     is_on: AtomicBool,
@@ -59,19 +63,20 @@ struct Inner {
     bytes: usize,
     /// Recent lease grants: log index, lease id and TTL in seconds.
     grants: VecDeque<(u64, i64, i64)>,
-    /// The next revision that the archive needs; `None` while the archive is failing.
+    /// The next revision that the backup archive needs; `None` while uploads are failing.
     wanted: Option<i64>,
     /// The compact revision before the entry that is being applied; 0 if it is unknown.
     compacted: i64,
-    /// Frozen views of the compacted revisions that the archive needs, ascending. Each has the time
-    /// at which `want_from` first saw it.
+    /// Frozen engine views with the compacted revisions that the backup archive needs, ascending.
+    /// Each has the time at which `want_from` first saw it, from which it expires.
     holds: Vec<(Arc<HistoryHold>, Option<Duration>)>,
 }
 
 impl Journal {
-    /// Sets whether this member stamps its commands with time and client address, and keeps
-    /// revisions. Until the first call, revisions are kept from the first stamped one on, because a
-    /// start replays the log before the archive begins.
+    /// Turns the journal on or off. While it is on, this member adds the time and client address to
+    /// its commands, and keeps revisions for the backup archive. Before the first call, revisions
+    /// are kept from the first timestamped one on, because the log is replayed before the archive
+    /// starts.
     pub fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
         self.is_off.store(!is_on, Ordering::Relaxed);
@@ -85,8 +90,8 @@ impl Journal {
         *self.inner.lock() = Inner::default();
     }
 
-    /// Returns the current time and the client address of the current call; `None` while the
-    /// journal is off.
+    /// Returns the current time and the client address of the current RPC, to be stored in a
+    /// command; `None` while the journal is off.
     pub(super) fn stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
         self.is_on.load(Ordering::Relaxed).then(|| {
             let address = match Flow::current().address().map(|it| it.to_canonical()) {
@@ -143,7 +148,8 @@ impl Journal {
         }
     }
 
-    /// Freezes a view of the compacted revisions that the archive needs, unless all are in memory.
+    /// Freezes a view of the engine if the backup archive still needs compacted revisions that are
+    /// not in memory.
     fn on_compacted(&self, reader: &Reader) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         let before = std::mem::replace(&mut inner.compacted, compacted);
@@ -154,8 +160,8 @@ impl Journal {
         }
     }
 
-    /// Sets the next revision that the archive needs, or `None` while the archive is failing.
-    /// Releases the frozen views that are no longer needed or have expired.
+    /// Sets the next revision that the backup archive needs, or `None` while uploads are failing.
+    /// Releases the frozen engine views that are no longer needed or have expired.
     pub fn want_from(&self, reader: &Reader, next: Option<i64>, now: Duration) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         if inner.compacted == 0 {
@@ -168,13 +174,13 @@ impl Journal {
         });
     }
 
-    /// Waits until an upload should start before its regular interval.
+    /// Waits until an upload to the backup archive should start before its regular interval.
     pub async fn due(&self) {
         self.due.notified().await;
     }
 
-    /// Frees what the archive now has: the keys up to `revision`, and the lease grants up to the
-    /// raft index `index`.
+    /// Frees what was uploaded to the backup archive: the keys up to `revision`, and the lease
+    /// grants up to the raft index `index`.
     pub fn forget_through(&self, revision: i64, index: u64) {
         let (mut guard, mut freed) = (self.inner.lock(), Vec::new());
         let inner = &mut *guard;
@@ -218,8 +224,9 @@ impl Journal {
         self.inner.lock().oldest(stored)
     }
 
-    /// Returns the changes to `range` in the next slice of the revisions `from..=to`, and the
-    /// revision after that slice; `None` if they were compacted. `to` must be applied.
+    /// Reads the changes to `range` in the revisions `from..=to`, about 256 KiB at a time. Returns
+    /// them with the revision at which to continue; `None` if they were compacted. `to` must be
+    /// applied.
     pub fn read(
         &self,
         reader: &Reader,
@@ -264,7 +271,8 @@ impl Inner {
         self.holds.iter().map(|(hold, _)| hold).find(|hold| hold.revisions.contains(&revision))
     }
 
-    /// Returns the oldest revision from which all before `next` are in memory or in a frozen view.
+    /// Returns the oldest revision from which all revisions before `next` are in memory or in a
+    /// frozen engine view.
     fn oldest(&self, mut next: i64) -> i64 {
         loop {
             next = self.first_before(next - 1);
@@ -279,7 +287,8 @@ impl Inner {
         oldest.map_or(last + 1, |it| it.revision)
     }
 
-    /// Removes and returns the keys of the oldest revision that has not been stripped yet.
+    /// Removes and returns the keys of the oldest revision that still has them. Its time and author
+    /// stay.
     fn strip(&mut self) -> Vec<KeyValue> {
         let oldest = &mut self.revisions[self.stripped];
         self.bytes -= revision_bytes(oldest);

@@ -1,5 +1,5 @@
-//! [`ScrubState`]: the state that the applier shares with scrubs: the newest mark, and their
-//! findings.
+//! [`ScrubState`]: the state that the applier shares with scrubs (integrity checks): the newest
+//! scrub mark, and the scrubs' findings.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use crate::engine::Engine;
 use crate::store::{Reader, ScrubMark};
 
-/// The advice for a cluster whose leader lacks committed entries.
+/// The hint for an operator whose raft leader lacks entries that a follower has committed.
 pub const FORK_ADVICE: &str = "\
     a disk was rolled back, or a store is wrong: compare their keys. To keep the writes that the \
     leader lacks, stop all members, and recover the cluster from the one that has them (kat-agent \
@@ -21,7 +21,8 @@ pub const FORK_ADVICE: &str = "\
 /// The reason to doubt the contents of a store that is readable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
-    /// A scrub is comparing the store with other members' stores, and has no verdict yet.
+    /// A scrub (an integrity check) is comparing the store with those of other members, and has no
+    /// result yet.
     Compared,
     /// The store differs from another member's store, and no majority agrees with either.
     Disputed,
@@ -29,22 +30,26 @@ pub enum Doubt {
     Outvoted,
 }
 
-/// A member's scrub state: the newest mark, and any known damage, doubt or fork. A mark is a view
-/// of the store at the log entry where all members hash their stores.
+/// The state of a member's scrubs (integrity checks): the newest scrub mark, and any known damage,
+/// mismatch or forked history. A scrub mark is a view of the store at the log entry where all
+/// members hash their stores.
 pub(super) struct ScrubState {
-    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    /// The raft log's engine. Weak, so that a stopped member's handle does not keep it locked.
     pub(super) log: Weak<dyn Engine>,
-    /// Whether a task consumes the marks. A mark that was never consumed would block all purges.
+    /// Whether a scrub task consumes the store views in `mark`. An unconsumed view would block all
+    /// deletion of compacted rows.
     pub(super) has_taker: AtomicBool,
-    /// The newest mark, until the scrub task takes it.
+    /// The newest view of the store that is to be hashed, until the scrub task takes it.
     pub(super) mark: Mutex<Option<ScrubMark>>,
     pub(super) marked: Notify,
     pub(super) last_mark: AtomicU64,
-    /// The generation of the store that was found damaged, and a description of the damage.
+    /// The generation (directory number) of the store that was found damaged, and a description of
+    /// the damage.
     pub(super) damage: Mutex<Option<(u64, String)>>,
-    /// Notified when a read of the whole store has found damage, and at a fork.
+    /// Notified when a read of the whole store finds damage, or the history is found to be forked.
     pub(super) found: Notify,
-    /// The generation of the store that is in doubt, the reason, and the time when the doubt began.
+    /// The generation (directory number) of a store whose contents are in doubt, the reason, and
+    /// the time when the doubt began.
     pub(super) doubt: Mutex<Option<(u64, Doubt, Duration)>>,
     /// Whether the leader lacks entries that this member has committed.
     pub(super) is_forked: AtomicBool,

@@ -15,16 +15,16 @@ impl Replica {
     /// Changes the membership. It has no timeout: the change is retried until the caller gives up.
     ///
     /// # Errors
-    /// The store rejects the change, too many callers are waiting, or the member is stopping.
+    /// Fails if the store rejects the change, too many callers wait, or the member is stopping.
     pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
         self.change_members_if(caller, request, |_| true).await
     }
 
-    /// Changes the membership only while the voters are those in `seen`, the member list on which
-    /// the caller has decided.
+    /// Changes the membership only if the voters are still those in `seen`, the member list on
+    /// which the caller has based its decision.
     ///
     /// # Errors
-    /// As for [`Replica::change_members_if`].
+    /// Fails like [`Replica::change_members_if`].
     #[doc(hidden)]
     pub async fn change_members_from(
         &self,
@@ -42,8 +42,9 @@ impl Replica {
     /// `check` must not block.
     ///
     /// # Errors
-    /// `LeaderChanged` if the check has failed and nothing was changed; `TimedOut` if it has failed
-    /// after an attempt that may still succeed. Otherwise as for [`Replica::change_members`].
+    /// Fails with `LeaderChanged` if `check` refuses and nothing was changed, and with `TimedOut`
+    /// if it refuses after an attempt that may still succeed. Otherwise fails like
+    /// [`Replica::change_members`].
     #[doc(hidden)]
     pub async fn change_members_if(
         &self,
@@ -62,8 +63,8 @@ impl Replica {
     /// a time, and are retried until the receiver is dropped.
     ///
     /// # Errors
-    /// The request is no membership change, too many callers are waiting, or the member is
-    /// stopping.
+    /// Fails if the request is not a membership change, too many callers are waiting, or the member
+    /// is stopping.
     pub fn submit_change(
         &self,
         caller: &Caller,

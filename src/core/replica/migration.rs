@@ -12,11 +12,11 @@ const COUNT_MASK: u64 = (1 << 48) - 1;
 
 /// The state that a member needs only during a migration from etcd.
 pub(super) struct Migration {
-    /// The etcd request id of proposal number 0. etcd gives a result to any caller that waits under
-    /// an id, so ids begin with the low 16 bits of the member id, and the counter starts at a
-    /// different offset after each restart.
+    /// The etcd request id that corresponds to local proposal id 0. etcd gives a result to any
+    /// caller that waits under the same id, so ids begin with the low 16 bits of the member id, and
+    /// their counter starts at a different offset after each restart.
     first_id: u64,
-    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    /// The raft log's engine. Weak, so that a stopped member's handle does not keep it locked.
     pub(super) log: Weak<dyn Engine>,
 }
 

@@ -43,7 +43,8 @@ use kat_proto::report::{Kind, Report, newer};
 /// The index and term of a new cluster's initial store. The cluster's log begins after them.
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
 
-/// The total bytes of large values up to which a start verifies them. Above it, only scrubs do.
+/// The total bytes of large values up to which their checksums are verified at startup. Above it,
+/// only background scrubs verify them.
 const STARTUP_CHECK_BYTES_MAX: u64 = 128 << 20;
 
 /// The storage engines of a member: one for the raft log, and those of the store.
@@ -51,7 +52,7 @@ const STARTUP_CHECK_BYTES_MAX: u64 = 128 << 20;
 pub struct Engines {
     /// The engine of the raft log.
     pub log: Arc<dyn Engine>,
-    /// The generations of the store's engine. One is in use, and the log records which.
+    /// The store's generations (numbered store directories). The raft log names the one in use.
     pub states: Arc<dyn Generations>,
 }
 
@@ -115,7 +116,7 @@ pub struct MemberParts {
     pub driver: Driver,
     /// The applier, which applies committed entries to the store.
     pub applier: Applier,
-    /// The last entry that the store held before the log was replayed.
+    /// The store's applied index on disk at startup, before the log was replayed.
     pub(super) durable: LogIndex,
 }
 
@@ -126,7 +127,7 @@ pub struct MemberParts {
 ///   snapshot from the leader.
 ///
 /// # Errors
-/// The store's engine cannot be created.
+/// Fails if the store's engine cannot be created.
 pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result<(), Damage> {
     Store::found(&*engines.states.open(0)?, genesis);
     if !genesis.members.is_empty() {
@@ -139,7 +140,7 @@ pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result
 /// Bootstraps a new member from a snapshot file: imports the store, and then writes the log.
 ///
 /// # Errors
-/// The store's engine cannot be created, or the file is not a valid snapshot.
+/// Fails if the store's engine cannot be created, or the file is not a valid snapshot.
 pub fn found_from(
     engines: &Engines,
     identity: Identity,
@@ -158,7 +159,8 @@ pub fn found_from(
     Ok(imported)
 }
 
-/// Writes the log of a member whose store was restored, with the history of that restore.
+/// Creates the raft log of a member whose store was restored from a snapshot file. The log records
+/// the snapshot's revision and checksum as the cluster's origin.
 pub fn begin_restored(
     log: &dyn Engine,
     state: Arc<dyn Engine>,
@@ -177,7 +179,7 @@ pub fn begin_restored(
 /// the former id are refused from then on.
 ///
 /// # Errors
-/// A damaged log or store.
+/// Fails if the log or the store is damaged.
 pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), UnusableMember> {
     let Engines { log, states } = engines;
     let generation = consensus::generation(&**log).map_err(damaged)?;
@@ -187,8 +189,9 @@ pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusa
     consensus::rename_cluster(&**log, cluster).map_err(damaged)
 }
 
-/// Opens the log and the generation of the store that the log names, and removes all other
-/// generations. No file changes before the log and the store have passed all checks.
+/// Opens the raft log and the store generation (a numbered directory) that the log names, and
+/// removes all other generations. Large values are verified if they total at most `checked_max`
+/// bytes. No file changes before all checks have passed.
 fn open_checked(
     engines: &Engines,
     options: &store::Options,
@@ -231,7 +234,8 @@ fn inspect(
     Ok((log, store, generation))
 }
 
-/// Checks that the store has applied all entries in a gap of the log, and makes the log writable.
+/// Makes a raft log with a damaged range writable again, after checking that the store has applied
+/// all entries in that range.
 pub fn skip_gap(engines: &Engines) -> Result<(), UnusableMember> {
     open_checked(engines, &store::Options::default(), u64::MAX).map(drop)
 }
@@ -248,7 +252,8 @@ pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store:
     consensus::replay_remains(writes, reader.applied(), is_sole_voter(), &mut apply);
 }
 
-/// Starts raft after the last applied entry.
+/// Creates the raft state machine for a store at the index `applied`. A sole voter campaigns at
+/// once.
 fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
     let core_options = consensus::Options {
         election_ticks: options.timings.election_ticks,
@@ -266,8 +271,8 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
     core
 }
 
-/// Opens the log and the store, and applies the entries that are known to be committed, one at a
-/// time, so that no queue ever holds them.
+/// Opens the log and the store, and applies the entries that are known to be committed. They are
+/// applied one at a time, so that they are never all in memory.
 fn load(
     engines: &Engines,
     options: &store::Options,
@@ -315,8 +320,8 @@ pub struct StoppedMemberData {
     pub term: Term,
 }
 
-/// Reads a copy of a member's engines. The copy must not be started afterwards: its store holds
-/// entries that may not be committed.
+/// Reads the data of a stopped member from a copy of its engines. The copy must not be started
+/// afterwards: its store then holds entries that may not be committed.
 pub fn read_stopped(
     engines: &Engines,
     options: &store::Options,
@@ -347,7 +352,7 @@ pub(super) fn apply_committed(engines: &Engines) -> Result<(), UnusableMember> {
 /// Opens a member, with every entry applied that its log knows to be committed.
 ///
 /// # Errors
-/// A damaged log or store.
+/// Fails if the log or the store is damaged, or a newer version of kat wrote the store.
 pub fn open(
     engines: Engines,
     clock: Arc<dyn Clock>,
@@ -356,7 +361,8 @@ pub fn open(
     open_with_limits(engines, clock, options, Limits::default())
 }
 
-/// Opens a member like [`open`], and applies entries in etcd's format under `etcd_limits`.
+/// Opens a member like [`open`]. Entries in etcd's format are applied under `etcd_limits`, the
+/// limits that stock etcd members enforce.
 pub(super) fn open_with_limits(
     engines: Engines,
     clock: Arc<dyn Clock>,

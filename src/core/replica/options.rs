@@ -17,8 +17,8 @@ pub struct Options {
     pub store: store::Options,
     /// The time to apply an entry above which the member logs a warning.
     pub slow_apply: Duration,
-    /// The pause between two purge steps of a compaction. With `None`, a step runs after each batch
-    /// of applied entries, and whenever the applier is idle.
+    /// The pause between two batches of deleting compacted rows. With `None`, a batch runs after
+    /// each batch of applied entries, and whenever the applier is idle.
     pub compaction_pause: Option<Duration>,
     /// A fixed election timeout in ticks, instead of a random one, for deterministic runs.
     pub election_ticks_exact: Option<usize>,
@@ -26,6 +26,7 @@ pub struct Options {
     pub advances_election: bool,
     /// Whether the member removes all other members at startup, without a quorum.
     pub force_new_cluster: bool,
-    /// How much of the log is kept for members that fall behind.
+    /// The thresholds for truncating the raft log, which decide how much is kept for lagging
+    /// members.
     pub retention: Retention,
 }

@@ -13,8 +13,8 @@ use super::flush_lag::FlushLag;
 use super::stall::StallSignals;
 use kat_proto::ids::{LogIndex, Term};
 
-/// The applied index, the backlog of committed entries, and the calls that wait for an index. The
-/// applier advances the index; all other threads read it.
+/// The applied index, the backlog of committed entries, and the tasks that wait for an index to be
+/// applied. The applier advances the index; all other threads read it.
 #[derive(Default)]
 pub(super) struct Progress {
     applied: AtomicU64,
@@ -22,21 +22,21 @@ pub(super) struct Progress {
     term: AtomicU64,
     /// Bytes of committed entries that are not applied yet.
     backlog: AtomicUsize,
-    /// The number of waiting calls, so that the applier takes the lock only if there are any.
+    /// The number of tasks that wait for an index, so that the applier locks only if there are any.
     waiting: AtomicUsize,
     waiters: Mutex<Waiters>,
-    /// Notified when the term or the status changes, or a purge or a flush ends.
+    /// Notified when the term or the raft status changes, or a compaction or a store flush ends.
     changed: Notify,
     /// The liveness reports of the member's other threads, for the watchdog.
     pub(super) vitals: StallSignals,
-    /// A reference count that has one more owner for each `LogHold`.
+    /// A reference count with one more owner for each `LogHold`, which blocks log truncation.
     pub(super) log_holds: Arc<()>,
     /// Whether the log's disk had space to spare at the last flush.
     pub(super) has_spare_disk: AtomicBool,
     pub(super) flush_lag: FlushLag,
 }
 
-/// The calls that wait for the applied index, keyed by the awaited index and a unique number.
+/// The tasks that wait for the applied index, keyed by the awaited index and a unique number.
 #[derive(Default)]
 struct Waiters {
     waiting: BTreeMap<(LogIndex, u64), oneshot::Sender<()>>,
@@ -45,7 +45,7 @@ struct Waiters {
     is_abandoned: bool,
 }
 
-/// A call that waits until an entry is applied.
+/// The registration of a task that waits until a log entry is applied.
 struct Waiter<'a> {
     progress: &'a Progress,
     key: (LogIndex, u64),
@@ -53,7 +53,7 @@ struct Waiter<'a> {
 }
 
 impl Drop for Waiter<'_> {
-    /// Unregisters a call that ends before its entry is applied, which may never happen.
+    /// Unregisters a task that is cancelled before its entry is applied, which may never happen.
     fn drop(&mut self) {
         let Progress { waiters, waiting, .. } = self.progress;
         if !self.reached.is_terminated() && waiters.lock().waiting.remove(&self.key).is_some() {
@@ -82,8 +82,8 @@ impl Progress {
         Term(self.term.load(Ordering::SeqCst))
     }
 
-    /// Advances the applied index, and wakes the calls that wait for it. Returns true if the entry
-    /// is the first of its term.
+    /// Advances the applied index, and wakes the tasks that wait for it. Returns true if the
+    /// applied entry is the first of its term.
     pub(super) fn on_applied(&self, index: LogIndex, term: Term) -> bool {
         self.applied.store(index.0, Ordering::SeqCst);
         let is_first = self.term.swap(term.0, Ordering::SeqCst) != term.0;
@@ -117,7 +117,7 @@ impl Progress {
         if self.applied() < index { Err(Unavailable::Stopped) } else { Ok(()) }
     }
 
-    /// Registers a waiter, unless the member has stopped.
+    /// Registers a wait until the entry at `index` is applied; `None` if the member has stopped.
     fn wait_for(&self, index: LogIndex) -> Option<Waiter<'_>> {
         let (sender, reached) = oneshot::channel();
         let mut waiters = self.waiters.lock();
@@ -131,7 +131,7 @@ impl Progress {
         Some(Waiter { progress: self, key, reached })
     }
 
-    /// Fails all waits, now and later: the member has stopped.
+    /// Fails all current and future waits for the applied index, because the member has stopped.
     pub(super) fn abandon(&self) {
         *self.waiters.lock() = Waiters { is_abandoned: true, ..Waiters::default() };
         self.notify_all();
@@ -152,12 +152,12 @@ impl Progress {
         self.backlog.load(Ordering::Relaxed)
     }
 
-    /// Wakes the calls that wait in [`Progress::until`].
+    /// Wakes the tasks that wait in [`Progress::until`], so that they check their conditions again.
     pub(super) fn notify_all(&self) {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `is_so` returns true. It is checked again after each notification.
+    /// Waits until the condition `is_so` returns true. It is checked again after each `notify_all`.
     pub(super) async fn until(&self, mut is_so: impl FnMut() -> bool) {
         loop {
             // Created before the check, so that no notification in between is missed.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A FIFO queue for one receiver. It has no limit of its own: the receiver's module bounds it.
+/// A FIFO queue between threads, with one receiver. It has no size limit: its users must bound it.
 pub(super) struct Queue<T> {
     waiting: Mutex<QueueState<T>>,
     arrived: Condvar,

@@ -38,14 +38,15 @@ pub struct IntactLog {
     pub history: Option<History>,
     /// The index before the log's first entry. A new store must have applied at least this index.
     pub cut: LogIndex,
-    /// The generation of the store that the log names.
+    /// The store generation (a numbered store directory) that the log names as current.
     pub generation: u64,
 }
 
-/// A store that was fetched for a repair. It is durable and fits the log, but is not in use yet.
+/// A copy of another member's store, fetched to repair this member. It is durable and matches the
+/// raft log, but is not in use yet.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchedStore {
-    /// The generation number of the engine that holds the store.
+    /// The generation (directory number) that holds the fetched store.
     pub generation: u64,
     /// The index of the last entry that the store has applied.
     pub index: LogIndex,
@@ -59,21 +60,21 @@ pub struct LogHold {
 }
 
 impl Replica {
-    /// Whether the start removed the end of the raft log as a torn write.
+    /// Whether a torn write was removed from the end of the raft log at startup.
     #[doc(hidden)]
     pub fn was_log_torn(&self) -> bool {
         self.shared().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
     }
 
-    /// Prevents the truncation of the log, whose entries another member needs after it has fetched
-    /// this member's store.
+    /// Prevents the truncation of the raft log until the returned guard is dropped. A member that
+    /// fetches this member's store for a repair needs the later entries.
     #[doc(hidden)]
     pub fn hold_log(&self) -> LogHold {
         LogHold { _count: Arc::clone(&self.shared().progress.log_holds) }
     }
 }
 
-/// Finds the damaged part of a member that does not open.
+/// Finds whether the raft log or only the store is damaged, for a member that fails to open.
 pub fn diagnose(engines: &Engines) -> Fault {
     let Ok(Ok(IntactLog { generation, .. })) = tolerate(|| intact(&engines.log)) else {
         return Fault::Log;
@@ -90,10 +91,10 @@ pub fn diagnose(engines: &Engines) -> Fault {
     }
 }
 
-/// Checks a log without its store, and returns its metadata. It changes nothing.
+/// Checks a raft log without its store, and returns the log's metadata. No file changes.
 ///
 /// # Errors
-/// The log is damaged.
+/// Fails if the log is damaged.
 pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
     let cut = consensus::check_log_without_store(log).map_err(damaged)?;
     let identity = consensus::identity(&**log).expect("the check has read it");
@@ -101,12 +102,12 @@ pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
     Ok(IntactLog { identity, history: History::read(&**log), cut, generation })
 }
 
-/// Imports another member's store from `stream` into the next generation. The log must be
-/// [`intact`]; neither the log nor the current store changes.
+/// Imports another member's store from `stream` into the next store generation (a numbered
+/// directory). The log must be [`intact`]; neither the log nor the current store changes.
 ///
 /// # Errors
-/// The stream is incomplete, damaged or too new, or its store does not fit the log. Nothing of it
-/// stays on the disk then.
+/// Fails if the stream is incomplete, damaged or too new, or its store does not match the log. The
+/// partial import is then deleted.
 pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, UnusableMember> {
     let (log, states) = (&*engines.log, &engines.states);
     let identity = consensus::identity(log).ok_or_else(|| damaged("the log has no identity"))?;
@@ -134,7 +135,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
 /// the old store.
 ///
 /// # Errors
-/// The log cannot be written.
+/// Fails if the log cannot be written, or does not match the fetched store.
 pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableMember> {
     let FetchedStore { generation, index, term } = *fetched;
     let batch = consensus::rebase(&*engines.log, (index, term), generation).map_err(damaged)?;

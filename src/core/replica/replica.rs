@@ -25,7 +25,7 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
-/// How long a lease call waits for this member's store to catch up before it reports a lease as
+/// How long a lease request waits for this member's store to catch up before it reports a lease as
 /// missing. The value is etcd's, but etcd waits without a limit for a lease that is being revoked.
 const LEASE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,24 +49,26 @@ impl Replica {
         self.shared.identity
     }
 
-    /// Whether the cluster had this id before it was recovered.
+    /// Whether `id` is a former id of this cluster, from before a disaster recovery changed it.
     pub fn was_cluster(&self, id: ClusterId) -> bool {
         self.shared.former_clusters.contains(&id)
     }
 
-    /// Returns the origin of the cluster, if this member knows it.
+    /// Returns the fingerprint of how the cluster began, if this member knows it.
     #[doc(hidden)]
     pub fn history(&self) -> Option<History> {
         self.shared.history.get()
     }
 
-    /// Stores the leader's history, if this member's own is unknown or incomplete. This blocks.
+    /// Stores the leader's fingerprint of how the cluster began, if this member's own is unknown or
+    /// incomplete. This blocks.
     #[doc(hidden)]
     pub fn adopt_history(&self, history: History) {
         self.shared.history.adopt(history);
     }
 
-    /// Adds the checksum of the cluster's first applied command to the history. This blocks.
+    /// Adds the checksum of the cluster's first applied command to the fingerprint of how the
+    /// cluster began. This blocks.
     #[doc(hidden)]
     pub fn complete_history(&self) {
         self.shared.history.complete(self.shared.progress.applied());
@@ -82,7 +84,7 @@ impl Replica {
         self.shared.status()
     }
 
-    /// Returns the journal of recent writes that the archive does not have yet.
+    /// Returns the journal of recent writes that are not uploaded to the backup archive yet.
     #[doc(hidden)]
     pub fn journal(&self) -> &Journal {
         &self.shared.journal
@@ -125,8 +127,8 @@ impl Replica {
         self.shared.crash.reason().cloned()
     }
 
-    /// Runs `work` on the member's engines. A panic in it crashes the member. Returns `None` if the
-    /// member has crashed, now or earlier.
+    /// Runs `work`, which uses the member's engines, and turns a panic in it into a crash of the
+    /// member. Returns `None` if the member has crashed, now or earlier.
     #[doc(hidden)]
     pub fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         self.shared.run_unless_crashed(work)
@@ -154,7 +156,7 @@ impl Replica {
     /// Waits until a read of the store is linearizable. A cluster of one member does not wait.
     ///
     /// # Errors
-    /// There is no leader, the leader does not respond in time, or the member is stopping.
+    /// Fails if there is no leader, the leader does not respond in time, or the member is stopping.
     pub async fn linearize(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
         if shared.only_member.allows_local_read(shared.progress.applied()) {
@@ -239,7 +241,7 @@ impl Replica {
     /// Waits until the member knows a leader, and has applied the first entry of its term.
     ///
     /// # Errors
-    /// The request timeout passes first, or the member is stopping.
+    /// Fails if the request timeout passes first, or the member is stopping.
     pub async fn ready(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
         let is_ready = || {
@@ -289,7 +291,7 @@ impl Replica {
     /// Only the raft leader renews leases; the API forwards renewals to it.
     ///
     /// # Errors
-    /// This member is not the leader, or its store does not catch up in time.
+    /// Fails if this member is not the leader, or its store does not catch up in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Failure> {
         let term = self.await_lease_leadership().await?;
         let ttl = self.renew(id).await?;
@@ -302,12 +304,12 @@ impl Replica {
         Ok(ttl)
     }
 
-    /// Renews a lease for a client of another member. That member itself waits for the removal of
-    /// an expired lease ([`Replica::lease_ended`]), because it has few concurrent calls to the
-    /// leader.
+    /// Renews a lease for a client of another member, without waiting for an expired lease to be
+    /// deleted. That member waits itself ([`Replica::lease_ended`]), because it may send only a few
+    /// concurrent requests to the leader.
     ///
     /// # Errors
-    /// As for [`Replica::keep_alive`].
+    /// Fails like [`Replica::keep_alive`].
     pub async fn keep_alive_for_other(&self, id: LeaseId) -> Result<i64, Failure> {
         let term = self.await_lease_leadership().await?;
         let ttl = self.renew(id).await?;
@@ -318,7 +320,7 @@ impl Replica {
     /// Whether `user` has the permissions to renew a lease, according to the leader's store.
     ///
     /// # Errors
-    /// This member is not the leader.
+    /// Fails if this member is not the leader.
     #[doc(hidden)]
     pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
         let (shared, reader) = (&self.shared, self.reader());
@@ -347,9 +349,10 @@ impl Replica {
         Ok(renewed.unwrap_or(0))
     }
 
-    /// Waits until an expired lease and its keys are deleted from this store, before its client is
-    /// told. The wait is limited to one second: when many leases expire at once the deletion is
-    /// slow, and renewals of the client's other leases may be queued after this hopeless one.
+    /// Waits until an expired lease and its keys are deleted from this store, so that its client
+    /// learns of the expiry only then. The wait is limited to one second: deletion is slow when
+    /// many leases expire at once, and renewals of the client's other leases may be queued behind
+    /// it.
     pub async fn lease_ended(&self, id: LeaseId) {
         if let Some(end) = self.shared.lessor.end_of(id) {
             self.shared.clock.timeout(LEASE_CATCH_UP_TIMEOUT, end.cancelled()).await;
@@ -359,7 +362,7 @@ impl Replica {
     /// Returns a lease's granted TTL and remaining time; `None` if there is no such lease.
     ///
     /// # Errors
-    /// This member is not the leader, or its store does not catch up in time.
+    /// Fails if this member is not the leader, or its store does not catch up in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<RemainingTtl>, Failure> {
         let term = self.await_lease_leadership().await?;
         self.catch_up().await?;
@@ -368,8 +371,8 @@ impl Replica {
         Ok(remaining)
     }
 
-    /// Waits until this leader times the leases, which starts when it has applied the first entry
-    /// of its term. Returns that term, or fails if this member is not the leader.
+    /// Waits until this leader tracks lease deadlines, which starts when it has applied the first
+    /// entry of its term. Returns that term, or fails if this member is not the leader.
     async fn await_lease_leadership(&self) -> Result<Term, Unavailable> {
         let shared = &self.shared;
         let decided = || shared.lessor.leads() || !shared.status.lock().is_leader;
@@ -383,7 +386,7 @@ impl Replica {
     }
 
     /// Confirms with a ReadIndex round that this member has been the leader continuously since
-    /// `term`. A paused leader may not know of its successor, which times leases by its own clock.
+    /// `term`. A paused leader may not know of its successor, which has its own lease deadlines.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Unavailable> {
         let shared = &self.shared;
         if shared.only_member.allows_local_read(shared.progress.applied()) {
@@ -417,9 +420,9 @@ impl Replica {
         self.shared.lessor.ids()
     }
 
-    /// Returns the user of a valid auth token, and the auth revision at which it was validated. A
-    /// token ends with the index of the entry that created it, so this waits until that entry is
-    /// applied.
+    /// Validates an auth token, and returns its user and the current auth revision; `None` if it is
+    /// unknown or was unused for `ttl`. The token's suffix is the index of the log entry that
+    /// created it, and this waits until that entry is applied.
     pub async fn user_of(&self, token: &str, ttl: Duration) -> Option<(String, u64)> {
         let (_, index) = token.rsplit_once('.')?;
         let index = LogIndex(index.parse().ok()?);
@@ -434,7 +437,7 @@ impl Replica {
         (password == current).then_some((user, auth_revision))
     }
 
-    /// Waits until this member has purged the rows of the compaction at `revision`.
+    /// Waits until this member has deleted from disk the rows that were compacted at `revision`.
     pub async fn purged(&self, revision: i64) {
         let shared = &self.shared;
         let is_purged = || shared.reader.purged_revision() >= revision || shared.inbox.has_ended();

@@ -7,12 +7,12 @@
 //!                               entries for followers that are far behind (fetcher)
 //! ```
 //!
-//! The driver has a thread for its ticks and for rare inputs, but a turn may run on another thread.
-//! The writer runs a turn after each sync, which takes all proposals that arrived meanwhile. The
-//! writer also applies small batches itself, so that a single put changes threads only twice:
-//! caller, writer, caller. Larger batches go to the applier, while the writer syncs the next ones.
-//! The thread of the peer connections runs the turns for peer messages, so that a follower answers
-//! a heartbeat without a change of threads.
+//! The driver has a thread for its ticks and for rare inputs, but a turn (one batch of inputs) may
+//! run on another thread. The writer runs a turn after each sync, which takes all proposals that
+//! arrived meanwhile. The writer also applies small batches itself, so that a single put changes
+//! threads only twice: caller, writer, caller. Larger batches go to the applier, while the writer
+//! syncs the next ones. The thread of the peer connections runs the turns for peer messages, so
+//! that a follower answers a heartbeat without a change of threads.
 //!
 //! - The driver's lock is held for a turn, and a turn waits for no sync. It may
 //!   read the term of an old entry from the disk, or wait for the store's lock.
@@ -49,7 +49,8 @@ use crate::store::stock::Limits;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::MessageType;
 
-/// How long a stop waits without progress. `STUCK_STOP_TIMEOUT` is for an already stuck member.
+/// How long a member's shutdown may make no progress before the member counts as crashed.
+/// `STUCK_STOP_TIMEOUT` applies instead if the member was already stalled.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -124,7 +125,7 @@ impl RunningMember {
 /// Opens a member and starts its threads. `peers` sends its messages to the other members.
 ///
 /// # Errors
-/// A damaged log or store.
+/// Fails if the log or the store is damaged, or a newer version of kat wrote the store.
 pub fn start(
     engines: Engines,
     clock: Arc<dyn Clock>,
@@ -134,7 +135,8 @@ pub fn start(
     start_with_limits(engines, clock, peers, options, Limits::default())
 }
 
-/// Starts a member like [`start`], and applies entries in etcd's format under `limits`.
+/// Starts a member like [`start`]. Entries in etcd's format are applied under `limits`, the limits
+/// that stock etcd members enforce.
 pub fn start_with_limits(
     engines: Engines,
     clock: Arc<dyn Clock>,
@@ -178,7 +180,8 @@ pub fn start_with_limits(
     })
 }
 
-/// The state that the member's threads share: the driver and the applier, which several may run.
+/// The state that the member's threads share, including the driver and the applier, which any of
+/// several threads may lock and run.
 struct Threads {
     driver: Mutex<Driver>,
     applier: Mutex<Applier>,
@@ -189,7 +192,7 @@ struct Threads {
     shared: Arc<ReplicaState>,
 }
 
-/// The next step for the thread that has run a turn of the driver.
+/// The next step for a thread that has just run the driver on a batch of inputs.
 struct AfterTurn {
     /// How long the driver is idle unless an input arrives.
     idle_for: Duration,
@@ -202,8 +205,8 @@ struct AfterTurn {
 const WRITER_APPLY_BYTES_MAX: usize = 2048;
 
 impl Threads {
-    /// Runs one turn of the driver on `inputs`. If it commits at most `small` bytes of entries, the
-    /// caller must apply them.
+    /// Runs the driver once on the batch that `inputs` takes from the inbox. If that commits at
+    /// most `small` bytes of entries, the caller must apply them.
     fn turn(
         &self,
         mut driver: MutexGuard<'_, Driver>,
@@ -291,8 +294,8 @@ impl Threads {
         }
     }
 
-    /// Runs a turn on the thread of the peer connections. That thread applies nothing: a small
-    /// entry may delete a million keys, and heartbeats must not wait for it.
+    /// Runs the driver once on the thread of the peer connections. That thread applies no entries:
+    /// a small entry may delete a million keys, and heartbeats must not wait for that.
     fn turn_for_peers(&self) {
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
         // `RunningMember::stop` does not wait for this thread. The inbox ends under the same lock.
@@ -350,8 +353,8 @@ impl Threads {
     }
 }
 
-/// Runs turns of the driver on the thread of the peer connections. It is a separate task, so that
-/// messages which arrive together share a turn.
+/// Runs the driver on the thread of the peer connections whenever messages arrive. It is a separate
+/// task, so that messages which arrive together are handled in one batch.
 async fn run_peer_turns(member: Weak<Threads>, inbox: Inbox) {
     loop {
         inbox.await_messages().await;
@@ -384,7 +387,7 @@ fn flush(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Fl
     flusher
 }
 
-/// Starts a thread of the member. Its result is `None` after a crash.
+/// Starts a named thread of the member. The thread's result is `None` if the member has crashed.
 fn spawn<T: Send + 'static>(
     name: &'static str,
     shared: &Arc<ReplicaState>,

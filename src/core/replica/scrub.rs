@@ -23,7 +23,7 @@ use kat_proto::ids::LogIndex;
 const SEGMENT_DROP_ATTEMPTS: usize = 40;
 const SEGMENT_DROP_PAUSE: Duration = Duration::from_millis(250);
 
-/// The result of scrubbing one member's files.
+/// The result of a scrub, an integrity check of one member's files.
 #[derive(Debug, Default)]
 pub struct ScrubResult {
     /// The damage found in the store. If there is any, the log was not checked.
@@ -32,13 +32,14 @@ pub struct ScrubResult {
     pub log: Option<ScrubError>,
     /// A description of the damage in a log segment that the scrub has dropped.
     pub dropped: Option<String>,
-    /// The store's checksums at the mark; `None` without a mark, or if the store is damaged.
+    /// The store's checksums at the log entry where all members hash; `None` if no hash was
+    /// requested, or the store is damaged.
     pub digest: Option<Digest>,
 }
 
 impl Replica {
-    /// Proposes a mark, the entry at which all members hash their stores, and waits until it is
-    /// applied. The cluster must have finished any migration.
+    /// Proposes a scrub mark, the log entry at which all members hash their stores, and waits until
+    /// it is applied. The cluster must have finished any migration from etcd.
     #[doc(hidden)]
     pub async fn propose_mark(&self) -> Result<(), Failure> {
         match self.propose(&Caller::default(), mark_request()).await {
@@ -48,14 +49,15 @@ impl Replica {
         }
     }
 
-    /// Makes the member keep its newest scrub mark from now on. The caller must keep taking the
-    /// marks, because a kept mark blocks purges.
+    /// Makes the member keep a view of its store at each new scrub mark, the entry at which all
+    /// members hash. The caller must keep taking those views, because a kept view blocks the
+    /// deletion of compacted rows.
     #[doc(hidden)]
     pub fn expect_marks(&self) {
         self.shared().scrubs.has_taker.store(true, Ordering::SeqCst);
     }
 
-    /// Waits for a scrub mark, and takes it. Cancel-safe.
+    /// Waits for the next scrub mark, and takes its view of the store for hashing. Cancel-safe.
     #[doc(hidden)]
     pub async fn next_mark(&self) -> ScrubMark {
         let scrubs = &self.shared().scrubs;
@@ -67,13 +69,15 @@ impl Replica {
         }
     }
 
-    /// Returns the log index of the newest scrub mark that this member has kept.
+    /// Returns the log index of the newest scrub mark (an entry at which all members hash their
+    /// stores) for which this member has kept a view.
     #[doc(hidden)]
     pub fn last_mark(&self) -> LogIndex {
         LogIndex(self.shared().scrubs.last_mark.load(Ordering::SeqCst))
     }
 
-    /// Estimates the bytes that [`Replica::scrub`] reads.
+    /// Estimates the bytes that [`Replica::scrub`] reads. `has_mark` says that it also hashes the
+    /// keys.
     #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
         let log = self.shared().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
@@ -83,8 +87,8 @@ impl Replica {
         self.reader().disk_bytes() + log + keys + if split == 0 { 0 } else { all }
     }
 
-    /// Verifies the member's files, and hashes its keys at `mark`. This blocks. Returns `None` if
-    /// the member has crashed.
+    /// Verifies the member's files, and hashes its keys in the store view `mark`, if one is given.
+    /// This blocks. Returns `None` if the member has crashed.
     #[doc(hidden)]
     pub fn scrub(
         &self,

@@ -43,11 +43,12 @@ pub(super) struct ReplicaState {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reader: Reader,
     pub(super) store_options: store::Options,
-    /// The generations of the store's engine. Each snapshot is imported into a new generation.
+    /// The store's generations (numbered store directories). Each snapshot is imported into a new
+    /// one.
     pub(super) generations: Arc<dyn Generations>,
-    /// The number of the generation that the store uses.
+    /// The number of the store generation (directory) that is in use.
     pub(super) generation: AtomicU64,
-    /// The highest generation number that has been assigned.
+    /// The highest number that has been assigned to a store generation (directory).
     pub(super) last_generation: AtomicU64,
     pub(super) inbox: Inbox,
     pub(super) committed: Queue<CommittedEntry>,
@@ -63,11 +64,11 @@ pub(super) struct ReplicaState {
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,
     pub(super) counters: Counters,
-    /// The raft state after the driver's last turn. The applied index is in `progress`.
+    /// The raft state that the driver last published. The applied index is in `progress`.
     pub(super) status: Mutex<Status>,
-    /// Whether reads may be served without asking other members.
+    /// Whether linearizable reads may skip ReadIndex, because the cluster has no other member.
     pub(super) only_member: OnlyMember,
-    /// Callers that wait for the sizes to be reset after a defragmentation.
+    /// Callers that wait for the reported database size to be reset after a defragmentation.
     pub(super) settling: Mutex<Vec<oneshot::Sender<()>>>,
     pub(super) crash: Crash,
 }
@@ -84,7 +85,8 @@ impl OnlyMember {
         OnlyMember(AtomicU64::new(NOT_ALONE))
     }
 
-    /// Sets the index from which this leader is the only member; `None` if it is not.
+    /// Sets the applied index from which this leader, as the cluster's only member, may serve reads
+    /// without ReadIndex; `None` if it is not the only member or not the leader.
     pub(super) fn set(&self, floor: Option<LogIndex>) {
         self.0.store(floor.map_or(NOT_ALONE, |floor| floor.0), Ordering::SeqCst);
     }
@@ -101,8 +103,8 @@ impl ReplicaState {
         self.clock.now()
     }
 
-    /// Runs `work` on a thread of the member, and catches a panic. After a crash it returns `None`,
-    /// the threads exit, and all callers get an error.
+    /// Runs `work`, and catches a panic in it. If the member has crashed, now or earlier, this
+    /// returns `None`, the member's threads exit, and all waiting callers get an error.
     pub(super) fn run_unless_crashed<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let done = self.crash.run_unless_crashed(work);
         if done.is_none() {
@@ -111,7 +113,7 @@ impl ReplicaState {
         done
     }
 
-    /// Ends the threads of a member that has crashed, and fails all calls.
+    /// Ends the threads of a member that has crashed, and fails all waiting requests.
     pub(super) fn end(&self) {
         self.only_member.set(None);
         self.inbox.end();
@@ -119,7 +121,7 @@ impl ReplicaState {
         self.release_callers();
     }
 
-    /// Fails all calls that wait for the member, and ends all watches.
+    /// Fails all requests that wait for the member, and ends all watch streams.
     pub(super) fn release_callers(&self) {
         self.pending.abandon();
         self.progress.abandon();

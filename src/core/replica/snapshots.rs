@@ -29,12 +29,12 @@ use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
 
 impl Replica {
-    /// Imports the snapshot data of a raft message into a new generation of the state engine, and
-    /// opens that store. This blocks for a time proportional to the store's size.
+    /// Imports the snapshot data of a raft message into a new store generation (a numbered
+    /// directory), and opens that store. This blocks for a time proportional to the store's size.
     ///
     /// # Errors
-    /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
-    /// stays on the disk then.
+    /// Fails if the stream ends early or is damaged, or a newer version of kat wrote it. The
+    /// partial import is then deleted.
     pub fn import(
         &self,
         message: peer::Message,
@@ -50,8 +50,8 @@ impl Replica {
         self.shared().generations.scratch_file()
     }
 
-    /// Imports like [`Replica::import`] a snapshot in etcd's format, which a leader sends only in
-    /// the compatible phase of a migration.
+    /// Imports a snapshot in etcd's bbolt format, otherwise like [`Replica::import`]. A leader
+    /// sends that format only until the migration from etcd is finished.
     #[doc(hidden)]
     pub fn import_etcd(
         &self,
@@ -64,7 +64,8 @@ impl Replica {
     }
 
     /// Checks a snapshot in etcd's format for keys of the v2 API. A new member refuses such keys,
-    /// as a takeover does. An existing member ignores them, as it ignores v2 writes in the log.
+    /// as does kat's first start on etcd's data directory. An existing member ignores them, as it
+    /// ignores v2 writes in the log.
     #[doc(hidden)]
     pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
         let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
@@ -118,8 +119,9 @@ impl Replica {
         Ok(ReceivedSnapshot { message, restored: RestoredStore { store, generation, index, term } })
     }
 
-    /// Offers an imported snapshot to raft. If raft accepts it, it soon replaces the store.
-    /// Otherwise the answer returns it as an error, for [`Replica::discard`].
+    /// Offers an imported snapshot to raft, and returns the receiver of raft's decision. An
+    /// accepted snapshot soon replaces the store. A refused one comes back as the error, for
+    /// [`Replica::discard`].
     pub fn install(
         &self,
         received: ReceivedSnapshot,

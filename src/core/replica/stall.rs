@@ -14,12 +14,13 @@ use parking_lot::Mutex;
 
 use super::clock::Timings;
 
-/// The minimum duration of a stall before it is reported; otherwise three election timeouts. A
-/// failed liveness probe restarts the member, which a short pause of a disk does not justify.
+/// The minimum duration of a stall before it is reported; three election timeouts apply if they are
+/// longer. A failed liveness probe restarts the member, which a short disk pause does not justify.
 const REPORT_AFTER_MIN: Duration = Duration::from_secs(3);
 
-/// The number of a thread's beats without a driver tick that shows that the process runs but the
-/// driver does not. A pause of the whole process explains two: one before it, and one right after.
+/// How many progress reports of another thread without a raft tick show that the process runs but
+/// the driver is stalled. A pause of the whole process explains two: one before it, one right
+/// after.
 const BEATS_WITHOUT_TICK: usize = 3;
 
 /// A part of a member that the watchdog checks for stalls.
@@ -87,9 +88,9 @@ pub(super) fn report_after(timings: &Timings) -> Duration {
 /// The progress signal of one thread or operation. The watchdog checks it until it is dropped.
 pub(super) struct Pulse {
     part: WatchedPart,
-    /// Driver ticks since the last call of `beat`.
+    /// Raft ticks since the watched work last reported progress.
     silent: AtomicUsize,
-    /// Calls of `beat` since the last driver tick.
+    /// Progress reports of the watched work since the last raft tick.
     beats: AtomicUsize,
 }
 
@@ -112,7 +113,8 @@ pub(super) struct StallSignals {
 }
 
 impl StallSignals {
-    /// Starts watching `part` for stalls, until the returned pulse is dropped.
+    /// Starts watching `part` for stalls, until the returned handle is dropped. The watched work
+    /// reports its progress through that handle.
     pub(super) fn watch(&self, part: WatchedPart) -> Arc<Pulse> {
         let pulse =
             Arc::new(Pulse { part, silent: AtomicUsize::new(0), beats: AtomicUsize::new(0) });
@@ -120,7 +122,8 @@ impl StallSignals {
         pulse
     }
 
-    /// Counts a tick for each pulse, and visits its part with the ticks since its last beat.
+    /// Counts a raft tick for each watched thread or operation, and calls `visit` with its part and
+    /// the ticks since it last reported progress.
     pub(super) fn count_ticks_without_beat(&self, mut visit: impl FnMut(WatchedPart, usize)) {
         self.pulses.lock().retain(|pulse| {
             let Some(pulse) = pulse.upgrade() else { return false };
@@ -143,8 +146,8 @@ impl StallSignals {
         self.verdict.lock().replace((now, stall))?.1
     }
 
-    /// Returns the stall that the last tick has found. Returns a stall of the driver instead if
-    /// that tick is long ago and other threads have run since.
+    /// Returns the stall that the last raft tick has found, if any. Returns a stall of the driver
+    /// instead if that tick is long ago and other threads have run since.
     pub(super) fn stall(&self, now: Duration, timings: &Timings) -> Option<Stall> {
         let (ticked, stall) = (*self.verdict.lock())?;
         let lasts = now.saturating_sub(ticked);

@@ -27,7 +27,7 @@ struct Token {
 }
 
 impl Tokens {
-    /// Adds and drops tokens as an applied entry requires.
+    /// Adds and revokes auth tokens, as the `changes` of an applied log entry require.
     pub(super) fn on_applied(&self, changes: Vec<TokenChange>, now: Duration) {
         let mut tokens = self.0.lock();
         for change in changes {

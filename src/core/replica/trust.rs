@@ -15,17 +15,20 @@ use crate::store::{KeyRange, Reader};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
-/// How long the sending of a snapshot waits for a scrub's verdict, which a slow peer can delay.
+/// How long the sending of a snapshot waits for the result of a scrub, which compares the members'
+/// stores. A slow peer can delay that result.
 const SCRUB_VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Replica {
-    /// Returns the store's generation number, which changes when a snapshot replaces the store.
+    /// Returns the store's generation (the number of its directory), which changes when a snapshot
+    /// replaces the store.
     #[doc(hidden)]
     pub fn store_generation(&self) -> u64 {
         self.shared().generation.load(Ordering::SeqCst)
     }
 
-    /// Records or clears the known damage to a generation of the store, or to its log.
+    /// Records a description of known damage to the store or the raft log, or clears it with
+    /// `None`. `generation` is the number of the store directory that was checked.
     #[doc(hidden)]
     pub fn set_known_damage(&self, generation: u64, damage: Option<String>) {
         *self.shared().scrubs.damage.lock() = damage.map(|text| (generation, text));
@@ -38,14 +41,15 @@ impl Replica {
         (generation == self.store_generation()).then_some(text)
     }
 
-    /// Records or clears the reason to doubt the contents of a generation of the store.
+    /// Records or clears the reason to suspect that the store's contents differ from other
+    /// members'. `generation` is the number of the store directory that was checked.
     #[doc(hidden)]
     pub fn set_doubt(&self, generation: u64, doubt: Option<Doubt>) {
         *self.shared().scrubs.doubt.lock() =
             doubt.map(|doubt| (generation, doubt, self.shared().now()));
     }
 
-    /// Returns the reason to doubt the contents of the current store, if any.
+    /// Returns the reason to suspect that the current store differs from other members', if any.
     #[doc(hidden)]
     pub fn doubt(&self) -> Option<Doubt> {
         let (generation, doubt, _) = (*self.shared().scrubs.doubt.lock())?;
@@ -65,8 +69,8 @@ impl Replica {
         differs || self.is_forked() || self.known_damage().is_some()
     }
 
-    /// Whether the store is damaged, differs from another, or awaits a scrub's verdict. Such a
-    /// store is never the source of a repair.
+    /// Whether the store is damaged, differs from another member's, or is still being compared with
+    /// the others. Such a store is never the source of a repair.
     #[doc(hidden)]
     pub fn is_suspect(&self) -> bool {
         self.has_finding() || self.doubt().is_some()
@@ -97,7 +101,8 @@ impl Replica {
         })
     }
 
-    /// Waits until [`Replica::read_whole`] finds damage, or the member detects a fork.
+    /// Waits until [`Replica::read_whole`] finds damage, or the member detects that its leader
+    /// lacks committed entries.
     #[doc(hidden)]
     pub async fn next_finding(&self) {
         self.shared().scrubs.found.notified().await;

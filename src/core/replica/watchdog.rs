@@ -32,8 +32,8 @@ pub(super) struct Watchdog {
     applying: usize,
     /// The number of log reads in progress.
     fetches: usize,
-    /// The total bytes of the entries that were handed to the applier, and of those that it had
-    /// applied at the last tick. Both wrap around.
+    /// The total bytes of the entries that were handed to the applier. `applied` is the part that
+    /// it had applied at the last tick. Both counters wrap around.
     handed: usize,
     applied: usize,
     /// The store's step counter at the last tick, and the number of ticks in which the current
@@ -43,7 +43,8 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Records the work that a turn has handed out: log reads, and `committed` bytes of entries.
+    /// Records the work that the driver has just started: the log reads in `turn`, and `committed`
+    /// bytes of entries for the applier.
     pub(super) fn on_turn(&mut self, turn: &Turn, committed: usize) {
         self.fetches += turn.fetches.len();
         self.handed = self.handed.wrapping_add(committed);
@@ -57,7 +58,8 @@ impl Watchdog {
         (self.fetches, self.reading) = (self.fetches.saturating_sub(1), 0);
     }
 
-    /// Counts a tick, publishes a stall, and returns the condition of the member.
+    /// Counts a raft tick, publishes any stall, and returns the member's stall level. `is_writing`
+    /// says that log writes are pending.
     pub(super) fn on_tick(
         &mut self,
         shared: &ReplicaState,
@@ -93,7 +95,8 @@ impl Watchdog {
     }
 
     /// Returns the ticks for which the store has made no progress, less the allowance for the last
-    /// step of a long entry.
+    /// step of a long entry. `backlog` is the unapplied bytes, and `steps` the store's progress
+    /// counter.
     fn count_applying(&mut self, backlog: usize, steps: u64) -> usize {
         let applied = self.handed.wrapping_sub(backlog);
         if backlog == 0 || applied != self.applied {

@@ -9,9 +9,9 @@ use super::counters::Counters;
 use crate::consensus::{LogWrite, PersistedWrites, persist};
 use crate::engine::Engine;
 
-/// The maximum bytes of entries in one sync; the rest goes into the next. Their number has no
-/// limit, so the slower the disk, the more entries share a sync. A single `LogWrite` is never
-/// split; raft bounds its size.
+/// The maximum bytes of raft log entries in one fsync; the rest goes into the next. The number of
+/// entries has no limit, so the slower the disk, the more entries share an fsync. A single
+/// `LogWrite` is never split; raft bounds its size.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The duration of a log sync above which a warning is logged, as in etcd.

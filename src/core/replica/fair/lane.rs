@@ -13,7 +13,8 @@ use crate::tasks::boxed;
 /// The caller must bound the number of waiters.
 pub struct Lane(Arc<Mutex<Schedule<WakeGuard>>>);
 
-/// A permit of a lane, or a place in its queue. Dropping it cancels the wait or releases the cost.
+/// A permit of a `Lane` semaphore, or a place in its queue. Dropping the ticket releases the permit
+/// or cancels the wait.
 pub struct Ticket {
     schedule: Arc<Mutex<Schedule<WakeGuard>>>,
     place: ScheduledWork,
@@ -29,8 +30,8 @@ struct WakeGuard {
 }
 
 impl Lane {
-    /// Creates a lane that runs work up to the total cost `window`. In addition, each flow without
-    /// waiters may run one piece of work, up to the total cost `reserve`.
+    /// Creates a semaphore that admits work up to the total cost `window`. While that is used up,
+    /// each connection without queued work may still run one job, up to the total cost `reserve`.
     pub fn new(window: u32, reserve: u32) -> Lane {
         Lane(Arc::new(Mutex::new(Schedule::new(window.max(1).into(), reserve.into()))))
     }
@@ -42,14 +43,15 @@ impl Lane {
         ticket
     }
 
-    /// Sets the window to the result of `window`, which gets the cost completed since the last
-    /// call. Waiters are admitted into a wider window only when some work ends.
+    /// Sets the limit on the total cost of running work to the result of `window`, which gets the
+    /// cost completed since the last call. A raised limit admits waiters only when some work ends.
     pub(in crate::replica) fn resize(&self, window: impl FnOnce(u64) -> u64) {
         let mut schedule = self.0.lock();
         schedule.window = window(std::mem::take(&mut schedule.done)).max(1);
     }
 
-    /// Returns a ticket without waiting: either a permit, or a place in the queue.
+    /// Requests a permit for work of `cost` on the connection `flow`, without waiting. The returned
+    /// ticket is either the permit or a place in the queue.
     pub(in crate::replica) fn join(&self, flow: Flow, cost: u32) -> Ticket {
         let mut waiting = None;
         let place = self.0.lock().enter(flow, cost, || {

@@ -27,12 +27,13 @@ const SAMPLE_EVERY: Duration = Duration::from_micros(200);
 const THREAD_WAKE_NANOS: u64 = 10_000;
 /// The CPU time, in nanoseconds, of a message to another member and its response, on both members.
 const ROUND_TRIP_NANOS: u64 = 120_000;
-/// The CPU time, in nanoseconds, that the engine's flushes and compactions spend per row and byte.
+/// The estimated CPU time, in nanoseconds, that RocksDB's flushes and compactions spend per stored
+/// row. `STORED_BYTE_NANOS` is added per byte.
 const STORED_ROW_NANOS: usize = 1000;
 const STORED_BYTE_NANOS: usize = 2;
 
-/// The CPU time and the touched keys of a connection or call, until the load statistics take them.
-/// Clones share the totals.
+/// Counts the CPU time and the touched keys of a connection or an RPC, until the load statistics
+/// collect them. Clones share the totals.
 #[derive(Clone, Default)]
 pub struct Meter(Arc<Sums>);
 
@@ -40,7 +41,7 @@ pub struct Meter(Arc<Sums>);
 struct Sums {
     nanos: AtomicU64,
     keys: AtomicUsize,
-    /// For the meter of a call, the connection's meter, which gets the totals when the call ends.
+    /// For the meter of one RPC, the connection's meter, which gets the totals when the RPC ends.
     connection: Option<Meter>,
 }
 
@@ -70,7 +71,8 @@ impl Meter {
         THREAD.with_borrow(|thread| thread.payer.clone()).unwrap_or_default()
     }
 
-    /// Returns a meter for work that other threads do for the current call.
+    /// Returns a meter for work that other threads do for the current RPC. Its totals are added to
+    /// the connection's meter when it is dropped.
     pub fn of_call() -> Meter {
         let connection = THREAD.with_borrow(|thread| thread.payer.clone());
         Meter(Arc::new(Sums { nanos: 0.into(), keys: 0.into(), connection }))
@@ -109,7 +111,8 @@ impl Meter {
         THREAD.with_borrow_mut(|thread| thread.charge(thread_nanos()));
     }
 
-    /// Charges a round trip to another member to the current meter.
+    /// Charges the estimated CPU time of a round trip to another member to this thread's current
+    /// meter.
     pub fn add_round_trip() {
         Meter::current().add(ROUND_TRIP_NANOS, 0);
     }
@@ -141,9 +144,10 @@ impl Meter {
         (self.0.nanos.swap(0, Relaxed), self.0.keys.swap(0, Relaxed))
     }
 
-    /// Takes the CPU time of the writer and the applier, and returns a function that gives each
-    /// command of an entry its share in nanoseconds, by cost. Every member does the same work, and
-    /// the client's member counts the work of all members.
+    /// Takes this meter's CPU time, that of the writer and the applier, and divides it among the
+    /// commands of an entry in proportion to their `costs`. The returned function maps a command's
+    /// cost to its nanoseconds. All `members` do the same work, and the client's member counts it
+    /// for all of them.
     pub(in crate::replica) fn divide(&self, costs: &[Cost], members: u64) -> impl Fn(Cost) -> u64 {
         Meter::settle();
         let nanos =
@@ -157,7 +161,8 @@ impl Meter {
         }
     }
 
-    /// Returns the connection's meter for a call's meter, to charge work that outlasts the call.
+    /// For the meter of one RPC, returns the connection's meter, to charge work that outlasts the
+    /// RPC.
     pub(in crate::replica) fn connection(&self) -> Option<Meter> {
         self.0.connection.clone()
     }

@@ -35,18 +35,19 @@ impl Flow {
         self.1
     }
 
-    /// Returns the flow of the call that is being polled.
+    /// Returns the flow (client connection) of the RPC whose future is being polled.
     pub fn current() -> Flow {
         CURRENT.try_with(|flow| *flow).unwrap_or_default()
     }
 
-    /// Runs `call` with this as the current flow. Tasks that the call spawns do not inherit it.
+    /// Runs the future `call` on behalf of this client connection, which `Flow::current` then
+    /// returns. Tasks that `call` spawns do not inherit the flow.
     pub fn scope<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, call)
     }
 }
 
-/// The record of one piece of work in a schedule, running or waiting, needed to remove it again.
+/// A handle to one running or waiting job in the scheduler, needed to remove the job again.
 #[derive(Debug)]
 pub(super) struct ScheduledWork {
     flow: Flow,
@@ -56,15 +57,16 @@ pub(super) struct ScheduledWork {
 
 #[derive(Debug)]
 enum AdmissionPath {
-    /// The work was admitted into the window at once.
+    /// The work started at once, because the total running cost was below the limit.
     Window,
-    /// The work bypassed the waiters, using the reserve.
+    /// The work bypassed the queue, using the capacity reserved for connections without waiters.
     Reserve,
-    /// The work was queued under this number, and may have been admitted into the window since.
+    /// The work was queued under this sequence number, and may have started since.
     Queue(u64),
 }
 
-/// A fair scheduler of running and waiting work. A `T` represents a waiter.
+/// A scheduler that shares a window, the limit on the total cost of running work, fairly between
+/// flows (client connections). A `T` represents a waiter.
 ///
 /// - The window is exceeded by at most one piece of work, so work of any cost runs eventually.
 /// - A flow without waiters may run one piece of work in the reserve while the window is full. That
@@ -78,16 +80,17 @@ pub(super) struct Schedule<T> {
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,
     waiting: BTreeMap<(Flow, u64), Waiter<T>>,
-    /// The first waiter of each flow, as `(virtual finish time, waiter number, flow)`.
+    /// The first waiter of each connection, as `(virtual finish time, waiter number, flow)`.
     order: BTreeSet<(u64, u64, Flow)>,
-    /// The virtual time: the cost run by a flow that has been waiting since the queue formed.
+    /// The virtual time of fair queueing: the cost run by a connection that has been waiting since
+    /// the queue formed.
     now: u64,
     last_number: u64,
 }
 
 struct Waiter<T> {
     cost: u64,
-    /// The virtual start time, if this is the first waiter of its flow.
+    /// The virtual start time for fair queueing, if this is the first waiter of its connection.
     since: Option<u64>,
     item: T,
 }
@@ -107,8 +110,8 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Adds work of `cost`. If the work must wait, this calls `waiter`, and [`Schedule::leave`]
-    /// returns that value when the wait is over.
+    /// Starts or queues work of `cost` for the connection `flow`. If the work must wait, `waiter`
+    /// is called, and [`Schedule::leave`] returns its value when the wait is over.
     pub(super) fn enter(
         &mut self,
         flow: Flow,
@@ -162,7 +165,8 @@ impl<T> Schedule<T> {
         Some(item)
     }
 
-    /// Fills the window once a quarter of it is free, so that small waiters wake in batches.
+    /// Starts queued work once a quarter of the cost limit is free, so that small waiters wake in
+    /// batches. Returns the waiters to wake.
     fn admit(&mut self) -> Vec<T> {
         let mut admitted = Vec::new();
         if self.running >= self.window - self.window / 4 {
@@ -182,7 +186,8 @@ impl<T> Schedule<T> {
         admitted
     }
 
-    /// Inserts the first waiter of a flow into the order, with the virtual start time `since`.
+    /// Inserts the first waiter of the connection `flow` into the fair-queueing order, with the
+    /// virtual start time `since`.
     fn line_up(&mut self, flow: Flow, since: u64) {
         let mut waiters = self.waiting.range_mut((flow, 0)..=(flow, u64::MAX));
         if let Some((&(_, number), waiter)) = waiters.next() {

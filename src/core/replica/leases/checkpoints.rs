@@ -33,8 +33,8 @@ pub(in crate::replica) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Proposes the checkpoints that are due. Only the leader may call it: they must not be
-    /// forwarded, or they could arrive after the renewal that has cleared them.
+    /// Proposes the lease checkpoints that are due. Only the leader may call this function: a
+    /// forwarded checkpoint could arrive after the renewal that has cleared it.
     pub(in crate::replica) fn propose(
         &mut self,
         core: &mut Core,
@@ -69,7 +69,8 @@ impl Replica {
         self.shared().lessor.enable_checkpoints();
     }
 
-    /// Clears the checkpoint of a lease that was just renewed, if it has one.
+    /// Clears the checkpoint (the remaining TTL in the log) of a lease that was just renewed, if it
+    /// has one.
     pub(in crate::replica) async fn clear_checkpoint(&self, id: LeaseId) -> Result<(), Failure> {
         if self.shared().lessor.has_checkpoint(id) {
             let term = self.status().term;

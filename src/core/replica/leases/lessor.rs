@@ -67,7 +67,8 @@ struct Inner {
     term: Term,
     previous_term: Term,
     makes_checkpoints: bool,
-    /// The time of each lease's next checkpoint; empty unless this leader makes checkpoints.
+    /// The time of each lease's next checkpoint; empty unless this member is the leader and lease
+    /// checkpoints are on.
     checkpoints_due: BTreeSet<(Duration, LeaseId)>,
     /// Leases whose checkpoint is proposed and not applied yet.
     checkpoints_proposed: BTreeSet<LeaseId>,
@@ -87,7 +88,8 @@ struct Lease {
     deadline: Duration,
     /// When the lease is next returned for revocation: at its deadline, and later for each retry.
     due: Duration,
-    /// The time under which the lease is listed in `checkpoints_due`, if it is listed.
+    /// The time of the lease's next checkpoint: its key in `checkpoints_due`, if it is listed
+    /// there.
     checkpoint_due: Duration,
 }
 
@@ -101,8 +103,8 @@ impl Lease {
         (i64::BITS - self.ttl.max(0).leading_zeros(), self.due, id)
     }
 
-    /// Returns the time that the lease gets from the leader that follows the term `after`: that of
-    /// a valid checkpoint, or else the full TTL.
+    /// Returns the TTL that the lease gets from the next leader after the term `after`: the
+    /// remaining time in a checkpoint of that term, or else the full TTL.
     fn time_from_next_leader(&self, after: Term) -> Duration {
         let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_of(after));
         let left = checkpoint.map_or(self.recorded, |checkpoint| checkpoint.seconds);
@@ -123,7 +125,8 @@ impl Lessor {
         Lessor { inner: Mutex::new(Inner::new(leases)) }
     }
 
-    /// Takes the lock, and converts `now` from the member's clock to the lease clock.
+    /// Locks the lessor. Also returns `now` converted to the lease clock, which excludes pauses of
+    /// the process.
     fn lock_at(&self, now: Duration) -> (MutexGuard<'_, Inner>, Duration) {
         let mut inner = self.inner.lock();
         let now = inner.time.at(now);
@@ -135,7 +138,8 @@ impl Lessor {
         self.inner.lock().time.on_tick(now, heartbeat);
     }
 
-    /// Replaces all leases with those of a snapshot. Only followers do so, and they time no lease.
+    /// Replaces all leases with those of a snapshot: `(id, TTL in seconds, last checkpoint or 0)`.
+    /// Only followers receive snapshots, and they track no deadlines.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
         let mut new = Inner::new(leases);
         let mut inner = self.inner.lock();
@@ -167,7 +171,7 @@ impl Lessor {
         (inner.previous_term, inner.term) = (previous, term);
     }
 
-    /// Schedules checkpoints from now on, whenever this member leads.
+    /// Turns on lease checkpoints, which record remaining TTLs in the log while this member leads.
     pub(in crate::replica) fn enable_checkpoints(&self) {
         let mut inner = self.inner.lock();
         inner.makes_checkpoints = true;
@@ -208,8 +212,8 @@ impl Lessor {
             || inner.leases.get(&id).is_some_and(|lease| lease.recorded != 0)
     }
 
-    /// Starts timing leases, because this member is now the leader. Each lease expires after
-    /// `extend` plus its checkpointed or full TTL.
+    /// Starts tracking lease deadlines, because this member is now the leader. Each lease expires
+    /// after `extend` plus its checkpointed or full TTL.
     pub fn promote(&self, now: Duration, extend: Duration) {
         let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
@@ -224,7 +228,7 @@ impl Lessor {
         inner.schedule_all();
     }
 
-    /// Stops timing leases, because this member is no longer the leader.
+    /// Stops tracking lease deadlines, because this member is no longer the leader.
     pub fn demote(&self) {
         let mut inner = self.inner.lock();
         inner.leads = false;
@@ -237,7 +241,8 @@ impl Lessor {
         drop((due, checkpoints_due));
     }
 
-    /// Whether this member times the leases. If not, a failed renewal says nothing about a lease.
+    /// Whether this member tracks lease deadlines, as the leader. If not, a failed renewal does not
+    /// mean that the lease has expired.
     pub fn leads(&self) -> bool {
         self.inner.lock().leads
     }

@@ -6,14 +6,15 @@
 
 use std::time::Duration;
 
-/// A gap between two clock readings counts as a pause if it exceeds this time and three heartbeat
-/// intervals. A client that renews the shortest lease at a third of its TTL survives a shorter gap.
+/// A gap between two clock readings that exceeds this time and three heartbeat intervals counts as
+/// a pause of the process, during which leases do not age. A client that renews the shortest lease
+/// at a third of its TTL survives a shorter gap.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(500);
 
 /// The clock by which leases expire: the member's clock, minus the pauses of the process.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct LeaseTime {
-    /// The time between two ticks of the driver. Before the first tick all time counts.
+    /// The time between two raft ticks; `None` before the first tick, when no pause is detected.
     heartbeat: Option<Duration>,
     /// The most recent reading of the member's clock.
     seen: Duration,
@@ -27,8 +28,9 @@ impl LeaseTime {
         (self.heartbeat, self.seen) = (Some(heartbeat), self.seen.max(now));
     }
 
-    /// Converts `now` from the member's clock to the lease clock. Any caller may be the first after
-    /// a pause, or may have read `now` before the pause.
+    /// Converts `now` from the member's clock to the lease clock, which excludes pauses of the
+    /// process. Every call checks for a pause, because any thread may be the first to run after
+    /// one, or may have read `now` before it.
     pub(in crate::replica) fn at(&mut self, now: Duration) -> Duration {
         let Some(heartbeat) = self.heartbeat else { return now };
         let gap = now.saturating_sub(self.seen);

@@ -24,33 +24,36 @@ use crate::replica::fair::{Flow, Lane, Ticket};
 use crate::replica::progress::Progress;
 use crate::store::Request;
 
-/// The estimated cost at and above which a proposal uses the lane for large proposals.
+/// The estimated cost at and above which a proposal waits in the queue for large proposals.
 const LARGE_COST_MIN: u32 = 64 << 10;
-/// The total cost of small proposals in flight: about 1,300 short puts, so that a slow disk still
-/// gets large batches.
+/// The limit on the total estimated cost of small proposals in flight: about 1,300 short puts, so
+/// that a slow disk still gets large batches.
 const SMALL_WINDOW: u32 = 3 << 20;
-/// The round-trip time, in milliseconds, up to which `SMALL_WINDOW` keeps the members busy.
+/// The commit round-trip time, in milliseconds, for which `SMALL_WINDOW` is sized. A longer round
+/// trip raises that limit in proportion.
 const BASE_ROUND_TRIP_MILLIS: u32 = 10;
-/// A widened window holds at most the cost that has completed in about this many milliseconds.
+/// The period, in milliseconds, over which throughput is measured. The limit on proposals in flight
+/// is raised to at most the cost that has completed in about one period.
 const THROUGHPUT_PERIOD_MILLIS: u64 = 500;
 const SMALL_RESERVE: u32 = 4 << 20;
-/// The total cost of large proposals in flight. `LARGE_RESERVE` fits the largest put that etcd
-/// allows by default.
+/// The limit on the total estimated cost of large proposals in flight. The extra capacity
+/// `LARGE_RESERVE` fits the largest put that etcd allows by default.
 const LARGE_WINDOW: u32 = 4 << 20;
 const LARGE_RESERVE: u32 = 2 << 20;
 
-/// The memory, in bytes, of a waiting call in addition to its request.
+/// The memory, in bytes, of an RPC that waits for admission, in addition to its request.
 const CALL_OVERHEAD_BYTES: usize = 2 << 10;
-/// The maximum memory, in bytes, of the calls that wait in a lane; further calls get "too many
+/// The maximum memory, in bytes, of the RPCs in one admission queue; further ones get "too many
 /// requests". Under a memory limit, the API pauses all but compressed requests long before that.
 const WAITING_BYTES_MAX: usize = 512 << 20;
 
-/// Admission control for this member's proposals: one fair lane for small and one for large ones.
+/// Admission control for this member's proposals: one fair queue for small and one for large ones.
 pub(in crate::replica) struct Admission {
     small: ProposalLane,
     large: ProposalLane,
     pub(super) round_trips: Mutex<RoundTrips>,
-    /// The window, in cost, that the round-trip time calls for, and the cost completed recently.
+    /// The target limit on the cost of small proposals in flight, from the round-trip time.
+    /// `proven` is the cost that has completed recently.
     wanted: AtomicU64,
     proven: AtomicU64,
 }
@@ -60,7 +63,7 @@ struct ProposalLane {
     waiting_bytes: AtomicUsize,
 }
 
-/// A guard that counts a call's bytes as waiting until it is dropped.
+/// A guard that counts an RPC's bytes as waiting for admission until the guard is dropped.
 struct WaitingBytesGuard<'a>(&'a AtomicUsize, usize);
 
 impl Drop for WaitingBytesGuard<'_> {
@@ -69,13 +72,14 @@ impl Drop for WaitingBytesGuard<'_> {
     }
 }
 
-/// Scales a window to the memory limit. A write is in memory several times until it is applied.
+/// Scales a limit on the cost in flight to the process's memory limit. A write is in memory several
+/// times until it is applied.
 fn scaled(cost: u32) -> u32 {
     budget::scaled(4 * cost as usize).try_into().unwrap_or(cost).min(cost)
 }
 
 impl Admission {
-    /// Creates both lanes, with no proposal in flight.
+    /// Creates the queues for small and for large proposals, with no proposal in flight.
     pub(in crate::replica) fn new() -> Admission {
         let part = |lane| ProposalLane { lane, waiting_bytes: AtomicUsize::new(0) };
         Admission {
@@ -87,9 +91,9 @@ impl Admission {
         }
     }
 
-    /// Sets the target window of small proposals from the round-trip time of a commit. The windows
-    /// of all voters must fit into two thirds of raft's limit on uncommitted bytes, above which
-    /// raft drops proposals, and must leave room for their large proposals.
+    /// Sets the target limit on small proposals in flight from the round-trip time of a commit. The
+    /// limits of all `voters` together must fit into two thirds of raft's limit on uncommitted
+    /// bytes, above which raft drops proposals, and must leave room for large proposals.
     pub(super) fn set_round_trip(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_WINDOW / BASE_ROUND_TRIP_MILLIS).saturating_mul(millis);
@@ -99,8 +103,8 @@ impl Admission {
         self.wanted.store(wanted.min(most).into(), Ordering::Relaxed);
     }
 
-    /// Resizes the window of small proposals towards its target, as far as the recent throughput
-    /// fills it. On a link with little bandwidth, more proposals in flight would only time out.
+    /// Moves the limit on small proposals in flight towards its target, as far as the recent
+    /// throughput fills it. On a link with little bandwidth, more proposals would only time out.
     pub(in crate::replica) fn on_tick(&self, tick: Duration) {
         let kept = THROUGHPUT_PERIOD_MILLIS
             .saturating_sub(tick.as_millis().try_into().unwrap_or(u64::MAX));

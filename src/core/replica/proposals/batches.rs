@@ -11,7 +11,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub(in crate::replica) struct Batch {
     /// One entry in kat's format, or one entry in etcd's format for each command.
     pub(in crate::replica) entries: Vec<Vec<u8>>,
-    /// The proposal numbers of the commands, which identify their callers.
+    /// The local proposal ids of the commands, which identify their waiting callers.
     pub(in crate::replica) counts: Vec<u64>,
     bytes: usize,
     is_etcd: bool,

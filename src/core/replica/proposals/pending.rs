@@ -1,8 +1,8 @@
 //! [`PendingProposals`]: the callers that wait for the outcome of a proposal.
 //!
-//! Proposals are numbered (`count`), and all have the same timeout. So the waiters are in one queue
-//! that is ordered both by number and by deadline. A waiter is found by its offset in the queue,
-//! and expired waiters are at the front.
+//! Each proposal has a sequential local id (`count`), and all have the same timeout. So the waiters
+//! are in one queue that is ordered both by id and by deadline. A waiter is found by its offset in
+//! the queue, and expired waiters are at the front.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
 use crate::tasks::boxed;
 
-/// The maximum number of waiting callers. A further proposal gets "too many requests".
+/// The maximum number of callers that wait for a proposal. A further one gets "too many requests".
 const WAITERS_MAX: usize = 1 << 16;
 
-/// The callers on this member that wait for the outcome of a proposal, by proposal number.
+/// The callers on this member that wait for the outcome of a proposal, by local proposal id.
 ///
 /// - Every waiter is answered once: by the applier, because raft refused the proposal, or by a
 ///   timeout.
@@ -30,11 +30,11 @@ pub(in crate::replica) struct PendingProposals {
 const UNTIMED_WAITERS_MAX: usize = 256;
 
 struct Ring {
-    /// The proposal number of the first slot in `places`.
+    /// The proposal id of the first slot in `places`.
     first: u64,
     places: VecDeque<Option<Waiter>>,
     waiting: usize,
-    /// The highest proposal number that was applied.
+    /// The highest local proposal id that was applied.
     applied: u64,
     /// The waiters for membership changes, which have no deadline.
     untimed: BTreeMap<u64, Waiter>,
@@ -47,12 +47,12 @@ struct Waiter {
     /// The admission permit, held until the proposal is answered or lost, even if the caller left.
     ticket: Option<Ticket>,
     meter: Option<Meter>,
-    /// The runtime that the waiting task lives in.
+    /// The tokio runtime of the waiting task.
     runtime: Option<Handle>,
 }
 
 impl PendingProposals {
-    /// Creates an empty set of waiters. Proposal numbers begin at 1.
+    /// Creates an empty set of waiters. Proposal ids begin at 1.
     pub(in crate::replica) fn new() -> PendingProposals {
         let ring = Ring {
             first: 1,
@@ -65,7 +65,7 @@ impl PendingProposals {
         PendingProposals { ring: Mutex::new(ring) }
     }
 
-    /// Registers a caller that waits until `deadline`, and returns its proposal number.
+    /// Registers a caller that waits until `deadline`, and returns its new proposal id.
     pub(in crate::replica) fn register(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -74,7 +74,8 @@ impl PendingProposals {
         self.register_with(answer, deadline, None, None)
     }
 
-    /// Registers a caller with its admission ticket and its meter, and returns its proposal number.
+    /// Registers a caller with its admission permit `ticket` and its CPU `meter`, and returns its
+    /// new proposal id.
     pub(in crate::replica) fn register_with(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -96,9 +97,10 @@ impl PendingProposals {
         Ok(count)
     }
 
-    /// Releases the admission tickets of proposals that seem lost, so that they do not block other
-    /// proposals until they time out. A proposal seems lost if its deadline is at most `due`, and a
-    /// later proposal was applied or the log `is_idle`. Its caller keeps waiting.
+    /// Releases the admission permits of proposals that seem lost, so that they do not block other
+    /// proposals until they time out. A proposal seems lost if its deadline is at or before `due`,
+    /// and either a later proposal was applied or all entries are applied (`is_idle`). Its caller
+    /// keeps waiting.
     pub(in crate::replica) fn release_lost(&self, due: Duration, is_idle: bool) {
         let mut ring = self.ring.lock();
         let (first, end) = (ring.first, if is_idle { u64::MAX } else { ring.applied });
@@ -109,7 +111,7 @@ impl PendingProposals {
         drop(tickets);
     }
 
-    /// Registers a caller without a deadline, for a membership change. Returns its proposal number.
+    /// Registers a caller without a deadline, for a membership change. Returns its new proposal id.
     pub(in crate::replica) fn register_untimed(
         &self,
         answer: oneshot::Sender<Outcome>,
@@ -134,18 +136,18 @@ impl PendingProposals {
         Ok(count)
     }
 
-    /// Whether the caller of the membership change with proposal number `count` still waits.
+    /// Whether the caller of the membership change with the proposal id `count` still waits.
     pub(in crate::replica) fn is_waiting_untimed(&self, count: u64) -> bool {
         let ring = self.ring.lock();
         ring.untimed.get(&count).is_some_and(|waiter| !waiter.answer.is_closed())
     }
 
-    /// Returns whether the waiter of proposal `count` has reached its deadline, or no longer waits.
+    /// Whether the waiter with the proposal id `count` has timed out, or no longer waits.
     pub(in crate::replica) fn is_due(&self, count: u64, now: Duration) -> bool {
         self.ring.lock().timed(count).is_none_or(|waiter| waiter.deadline <= now)
     }
 
-    /// Whether the caller of proposal `count` still waits. A caller that has given up is removed.
+    /// Whether the caller with the proposal id `count` still waits. If not, its waiter is removed.
     pub(in crate::replica) fn still_waits(&self, count: u64) -> bool {
         let waits = self.ring.lock().timed(count).is_some_and(|waiter| !waiter.answer.is_closed());
         if !waits {
@@ -154,13 +156,14 @@ impl PendingProposals {
         waits
     }
 
-    /// Removes the waiter of proposal `count`, which was never proposed.
+    /// Removes the waiter with the proposal id `count`, whose request was never proposed.
     pub(in crate::replica) fn forget(&self, count: u64) {
         let waiter = self.ring.lock().take(count);
         drop(waiter);
     }
 
-    /// For each proposal number in `work`, calls `charge` with the waiter's meter and the item.
+    /// For each `(proposal id, item)` in `work`, calls `charge` with the waiter's CPU meter and the
+    /// item.
     pub(in crate::replica) fn charge<T>(
         &self,
         work: impl Iterator<Item = (u64, T)>,
@@ -174,7 +177,7 @@ impl PendingProposals {
         }
     }
 
-    /// Sends each outcome to the waiter of its proposal number. Waiters that have gone are skipped.
+    /// Sends each `(proposal id, outcome)` to its waiter. Callers that no longer wait are skipped.
     pub(in crate::replica) fn complete(&self, outcomes: impl Iterator<Item = (u64, Outcome)>) {
         let answered: Vec<_> = {
             let mut ring = self.ring.lock();
@@ -191,12 +194,12 @@ impl PendingProposals {
         deliver(answered);
     }
 
-    /// Fails the waiters of the proposal numbers `counts` with the reason `why`.
+    /// Fails the waiters with the proposal ids `counts`, with the reason `why`.
     pub(in crate::replica) fn fail(&self, counts: &[u64], why: Unavailable) {
         self.complete(counts.iter().map(|count| (*count, Err(why.into()))));
     }
 
-    /// Fails the waiters whose deadline has passed, and returns their number.
+    /// Fails the waiters whose deadline has passed, and returns how many there were.
     pub(in crate::replica) fn expire(&self, now: Duration) -> usize {
         let expired = self.ring.lock().take_expired(now);
         let count = expired.len();
@@ -211,7 +214,7 @@ impl PendingProposals {
         self.ring.lock().waiting
     }
 
-    /// Accepts no more callers.
+    /// Makes all further registrations fail with `Stopped`. Current waiters stay.
     pub(in crate::replica) fn close(&self) {
         self.ring.lock().is_closed = true;
     }

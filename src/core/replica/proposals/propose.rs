@@ -30,7 +30,7 @@ impl Replica {
     /// receiver gets no answer only if the member crashes.
     ///
     /// # Errors
-    /// The command is too large, too many proposals are waiting, or the member is stopping.
+    /// Fails if the command is too large, too many proposals wait, or the member is stopping.
     pub fn submit(
         &self,
         caller: &Caller,
@@ -69,20 +69,21 @@ impl Replica {
     }
 
     /// Proposes a request, and waits for its outcome or the request timeout. If the member has many
-    /// proposals in flight, the request first waits for its connection's turn.
+    /// proposals in flight, the request first waits in a queue that is fair between connections.
     ///
     /// # Errors
-    /// The store rejects the request, or the member is unavailable and the outcome may be unknown.
+    /// Fails if the store rejects the request, or the member is unavailable. In the second case the
+    /// request may still be applied.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
         let turn = self.await_turn(caller, &request).await?;
         self.propose_in_turn(caller, request, turn).await
     }
 
-    /// The first half of [`Replica::propose`]: waits until the request is admitted. Returns its
-    /// ticket, or `None` for a request that bypasses admission control.
+    /// Waits until admission control lets the request be proposed: the first half of
+    /// [`Replica::propose`]. Returns the permit, or `None` for a request that needs none.
     ///
     /// # Errors
-    /// Too many proposals are waiting, or the member applies nothing for the request timeout.
+    /// Fails if too many proposals wait, or the member applies nothing for the request timeout.
     #[doc(hidden)]
     pub async fn await_turn(
         &self,
@@ -106,10 +107,13 @@ impl Replica {
         Ok(Some(ticket))
     }
 
-    /// The second half of [`Replica::propose`]. It proposes at once, so that its future is small.
+    /// Proposes an admitted request, and returns the future of its outcome: the second half of
+    /// [`Replica::propose`]. The request is queued before this returns, so that the future is
+    /// small.
     ///
     /// # Errors
-    /// The store rejects the request, or the member is unavailable and the outcome may be unknown.
+    /// Fails if the store rejects the request, or the member is unavailable. In the second case the
+    /// request may still be applied.
     #[doc(hidden)]
     pub fn propose_in_turn(
         &self,

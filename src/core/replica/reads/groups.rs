@@ -20,9 +20,9 @@ pub(in crate::replica) struct ReadGroups {
 }
 
 impl ReadGroups {
-    /// Adds a read to a runtime's open group, and returns the future of the group's outcome. The
-    /// first read also gets the sender, and must start a task that calls [`ReadGroups::close`]
-    /// before it requests the read index.
+    /// Adds a linearizable read to the open group of a tokio runtime, and returns the future of the
+    /// group's outcome. The group's first read also gets the outcome's sender, and must start a
+    /// task that calls [`ReadGroups::close`] and then requests the read index.
     pub(in crate::replica) fn join(
         &self,
         runtime: Id,
@@ -40,8 +40,8 @@ impl ReadGroups {
         (outcome.map(|outcome| outcome.unwrap_or(Err(Unavailable::Stopped))), sender)
     }
 
-    /// Closes a runtime's open group. A later read must not use a read index that was requested
-    /// before that read arrived.
+    /// Closes the open group of reads of a tokio runtime. A later read starts a new group, because
+    /// it must not use a read index that was requested before it arrived.
     pub(in crate::replica) fn close(&self, runtime: Id) {
         self.forming.lock().retain(|(id, _)| *id != runtime);
     }

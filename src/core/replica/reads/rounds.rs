@@ -15,14 +15,14 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The linearizable reads that wait in the driver for a read index.
 ///
-/// - A repeated round gets a new number. A response to any of its numbers is valid for all its
-///   reads, because they arrived before the first request.
+/// - One ReadIndex request, a round, serves many reads. A repeated round gets a new id. A response
+///   to any of its ids is valid for all its reads, because they arrived before the first request.
 pub(in crate::replica) struct ReadIndexRounds {
     patience: Duration,
     last_round: u64,
     in_flight: Option<Round>,
     forming: Vec<Read>,
-    /// The number of rounds that were repeated after a timeout, for the metrics.
+    /// The number of ReadIndex requests that were repeated after a timeout, for the metrics.
     slow: u64,
     /// The number of reads that timed out, for the metrics.
     failed: u64,
@@ -38,7 +38,7 @@ struct Round {
 struct Read {
     answer: oneshot::Sender<LogIndex>,
     deadline: Duration,
-    /// Whether the read counts in the metrics of slow and failed reads. A probe does not.
+    /// Whether the read counts in the metrics of slow and failed reads. A health probe does not.
     counts: bool,
 }
 
@@ -65,7 +65,7 @@ impl ReadIndexRounds {
         self.forming.push(Read { answer, deadline: now + self.patience, counts: false });
     }
 
-    /// Starts or repeats a round if that is due, and returns the number to request from raft.
+    /// Starts or repeats a ReadIndex round if that is due, and returns the id to send it under.
     pub(in crate::replica) fn next_round(&mut self, now: Duration) -> Option<u64> {
         match &mut self.in_flight {
             Some(round) if now < round.asked + RETRY_AFTER && !round.asks_again => return None,
@@ -90,19 +90,20 @@ impl ReadIndexRounds {
         self.in_flight.is_some()
     }
 
-    /// Whether reads are waiting and no round is in flight.
+    /// Whether a ReadIndex round should start: reads are waiting, and no round is in flight.
     pub(in crate::replica) fn is_due(&self) -> bool {
         self.in_flight.is_none() && !self.forming.is_empty()
     }
 
-    /// Has the round in flight repeated at once, because raft may have dropped it.
+    /// Marks the ReadIndex round in flight for an immediate retry, as raft may have dropped it.
     pub(in crate::replica) fn retry_round(&mut self) {
         if let Some(round) = &mut self.in_flight {
             round.asks_again = true;
         }
     }
 
-    /// Sends the confirmed read index to all reads of a round. Ignores an outdated round.
+    /// Sends the confirmed read index to all reads of the ReadIndex request with the id `round`.
+    /// Ignores the response to an outdated request.
     pub(in crate::replica) fn on_ready(&mut self, round: u64, index: LogIndex) {
         let Some(answered) = self.in_flight.take_if(|in_flight| in_flight.first <= round) else {
             return;
@@ -129,7 +130,7 @@ impl ReadIndexRounds {
         self.in_flight.take_if(|round| round.reads.is_empty());
     }
 
-    /// Returns and resets the numbers of slow rounds and of failed reads.
+    /// Returns and resets the counts `(slow ReadIndex requests, timed-out reads)`.
     pub(in crate::replica) fn take_counts(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.slow), std::mem::take(&mut self.failed))
     }

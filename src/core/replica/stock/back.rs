@@ -19,7 +19,7 @@ use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{self, SnapshotRecord};
 
-/// The reason why a member cannot go back to etcd.
+/// The reason why a member cannot be rolled back from kat to etcd.
 #[derive(Debug, thiserror::Error)]
 pub enum NoWayBack {
     #[error("its migration is finished, or kat has created its cluster")]
@@ -40,7 +40,7 @@ impl From<consensus::RaftLogError> for NoWayBack {
     }
 }
 
-/// The export of a stopped member to etcd's files, after checking that it can go back to etcd.
+/// Exports a stopped member to etcd's files, after checking that it can be rolled back to etcd.
 pub struct EtcdExport {
     log: Arc<dyn Engine>,
     state: Arc<dyn Engine>,
@@ -118,7 +118,7 @@ impl EtcdExport {
         stock::export(&*self.state, |_view| file).map(drop)
     }
 
-    /// Returns the `.snap` file; a member that has applied nothing has none.
+    /// Returns the contents of etcd's `.snap` file; `None` if the member has applied nothing.
     pub fn snap(&self) -> Option<Vec<u8>> {
         (self.view.position.0.0 > 0).then(|| write_snap(&self.view))
     }

@@ -31,7 +31,7 @@ pub struct EtcdFiles {
 }
 
 impl EtcdFiles {
-    /// Converts a stopped kat member to etcd's files; `None` if it cannot go back to etcd.
+    /// Converts a stopped kat member to etcd's files; `None` if it cannot be rolled back to etcd.
     pub fn of(engines: &Engines) -> Option<EtcdFiles> {
         let member = EtcdExport::new(engines).ok()?;
         let mut files = EtcdFiles { snap: member.snap(), ..EtcdFiles::default() };
@@ -40,10 +40,11 @@ impl EtcdFiles {
         Some(files)
     }
 
-    /// Converts the files to a kat member in empty engines. Its boot numbers start at `boot`.
+    /// Converts etcd's files to a kat member in empty `engines`. `boot` is the initial value of the
+    /// member's counter of starts.
     ///
     /// # Errors
-    /// The reason why the files are refused.
+    /// Fails if the files are damaged, or kat cannot continue from them.
     pub fn take_over(
         &self,
         engines: &Engines,
@@ -65,13 +66,14 @@ impl EtcdFiles {
     }
 }
 
-/// Puts a new member into the compatible phase of a migration.
+/// Puts a new member into the compatible phase of a migration, in which its log uses etcd's entry
+/// format.
 pub fn begin_compatible(engines: &Engines) {
     stock::begin_compatible(&*engines.states.open(0).expect("the member exists"));
 }
 
-/// Returns the store of a member in the compatible phase as a bbolt database, and sets the matching
-/// snapshot in `message`; `None` in any other phase.
+/// Returns a member's store as a bbolt database, and sets the matching raft snapshot in `message`;
+/// `None` unless the member is in an unfinished migration from etcd.
 pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>> {
     let written = replica.reader().export_for_etcd(|view| {
         message.snapshot = Some(view.raft_snapshot());
@@ -80,15 +82,16 @@ pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>>
     written.ok()
 }
 
-/// Imports the result of [`export`].
+/// Imports a snapshot in etcd's format, the result of [`export`], into `replica`.
 ///
 /// # Panics
-/// The member refuses the snapshot.
+/// Panics if the member refuses the snapshot.
 pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> ReceivedSnapshot {
     replica.import_etcd(message, Cursor::new(database)).expect("a member has written the snapshot")
 }
 
-/// Proposes the end of the migration on a leader; `None` if it is already finished there.
+/// Proposes on a leader the entry that finishes the migration from etcd, and returns the receiver
+/// of the outcome; `None` if the migration is already finished there.
 pub fn finish(replica: &Replica) -> Option<oneshot::Receiver<Outcome>> {
     let members = replica.reader().is_compatible().then(|| replica.reader().membership())?;
     replica.submit_finish(members, "3.7.0".to_owned()).ok()

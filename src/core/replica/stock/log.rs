@@ -53,7 +53,8 @@ pub struct EtcdLog<F> {
 pub(super) struct AlignedLog {
     /// The index and term of the last entry that the database holds.
     pub(super) position: (LogIndex, Term),
-    /// Consecutive entries. If there are any, they include `position` or begin right after it.
+    /// The WAL's consecutive entries. If there are any, they include `position` or begin right
+    /// after it.
     pub(super) entries: Vec<WalEntryLocation>,
     pub(super) hard_state: peer::HardState,
 }
@@ -148,7 +149,7 @@ impl<F: Read + Seek> EtcdLog<F> {
         decode(wal::read_at(&mut self.files[located.file], located.offset)?)
     }
 
-    /// Returns an error for an entry that kat cannot read.
+    /// Fails if kat cannot decode the WAL entry at `located`.
     pub(super) fn check(&mut self, located: &WalEntryLocation) -> Result<(), TakeoverError> {
         if located.subject.is_none() {
             read_subject(self.entry(located)?)
@@ -157,7 +158,8 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(())
     }
 
-    /// Finds the entries that continue from the database's applied index, and their hard state.
+    /// Finds the WAL entries that continue from the applied index of etcd's bbolt `database`, and
+    /// the matching raft hard state.
     pub(super) fn align(&self, database: &EtcdMetadata) -> Result<AlignedLog, TakeoverError> {
         let applied = database.index.0;
         if applied.max(database.term.0) >= INDEX_OR_TERM_MAX {
@@ -197,7 +199,8 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(AlignedLog { position: (LogIndex(applied), Term(term)), entries, hard_state })
     }
 
-    /// Returns the entries that no later record has overwritten, starting after the last gap.
+    /// Returns the WAL entries that no later record has overwritten, starting after the last gap in
+    /// their indexes. `applied` is the database's applied index.
     fn resolve(&self, applied: u64) -> Result<Vec<WalEntryLocation>, TakeoverError> {
         let mut entries: Vec<WalEntryLocation> = Vec::new();
         for event in &self.events {

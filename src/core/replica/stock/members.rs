@@ -17,7 +17,8 @@ pub struct SnapMembership {
 }
 
 impl SnapMembership {
-    /// Returns the base for a member without a `.snap` file: the state before the first entry.
+    /// Returns the membership before the first log entry, for a member without a `.snap` file.
+    /// `needs_roster` says that the member list comes from etcd's v2 store.
     pub fn empty(needs_roster: bool) -> SnapMembership {
         SnapMembership {
             index: LogIndex(0),
@@ -39,8 +40,9 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    /// Returns the configuration at the database's last entry. `changes` are the membership entries
-    /// between `base` and that entry; `None` if the WAL lacks some.
+    /// Returns the membership as of the last entry that etcd's `database` has applied. `base` is
+    /// from the `.snap` file. `changes` are the WAL's membership entries in between; `None` if the
+    /// WAL lacks some.
     pub(super) fn of(
         base: SnapMembership,
         changes: Option<&[Change]>,
@@ -60,7 +62,8 @@ impl Configuration {
         Ok(if is_older && is_known { older } else { newer })
     }
 
-    /// Takes the member list from the database, which is authoritative from etcd 3.6 on.
+    /// Builds the membership from the member list in etcd's database, which is authoritative from
+    /// etcd 3.6 on.
     fn of_database(
         base: Option<RaftConfiguration>,
         changes: Option<&[Change]>,
@@ -92,8 +95,8 @@ impl Configuration {
         Ok(self)
     }
 
-    /// Refuses a member list whose members differ from raft's configuration. kat would then check
-    /// membership changes against another list than stock members do.
+    /// Fails if etcd's member list and raft's configuration have different members. kat would then
+    /// check membership changes against another list than stock etcd members do.
     pub(super) fn check(&self) -> Result<(), TakeoverError> {
         let list = self.roster.members();
         if let Some(voter) = self.votes.unlisted_voter(&list) {
@@ -114,7 +117,7 @@ impl Configuration {
     /// Returns the member list as it will be once kat has applied `changes`.
     ///
     /// # Errors
-    /// Stock etcd members may have derived different voters from `changes`.
+    /// Fails if stock etcd members may have derived different voters from `changes`.
     pub(super) fn after(
         &self,
         changes: &[Change],

@@ -14,8 +14,8 @@ use kat_proto::kat::peer;
 /// store with only the member list takes kilobytes.
 pub const SNAP_BYTES_MAX: u64 = 64 << 20;
 
-/// Decodes the `.snap` file at `index`: raft's configuration and, if `needs_roster`, the member
-/// list of the v2 store.
+/// Decodes etcd's `.snap` file for the log index `index`. Returns raft's configuration and, if
+/// `needs_roster`, the member list of etcd's v2 store.
 pub fn read_base(
     index: LogIndex,
     file: Bytes,
@@ -26,7 +26,7 @@ pub fn read_base(
     Ok(SnapMembership { index, roster, votes: RaftConfiguration::of_snapshot(&snapshot) })
 }
 
-/// Reads the v2 store in a `.snap` file.
+/// Reads the member list and the cluster version from the v2 store in etcd's `.snap` file.
 #[cfg(any(test, feature = "testing"))]
 pub fn read_snap(file: Bytes) -> Result<Roster, UnreadableEtcdData> {
     Ok(read_base(LogIndex(0), file, true)?.roster.unwrap_or_default())
@@ -41,7 +41,7 @@ fn decode(file: Bytes) -> Result<peer::Snapshot, UnreadableEtcdData> {
     peer::Snapshot::decode(file.data).map_err(malformed)
 }
 
-/// Encodes the `.snap` file for a view of the store.
+/// Encodes etcd's `.snap` file for the log position and the membership of an exported store.
 pub(super) fn write_snap(view: &ExportPosition) -> Vec<u8> {
     let data = Bytes::from(view.raft_snapshot().encode_to_vec());
     SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()

@@ -17,8 +17,8 @@ use crate::store::stock::{
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, Term};
 
-/// How many applied entries a takeover keeps for lagging members, as in etcd, up to
-/// `KEPT_BYTES_MAX`.
+/// How many applied entries are copied from etcd's WAL for lagging members, as etcd keeps them.
+/// `KEPT_BYTES_MAX` limits their total size.
 const KEPT_ENTRIES_MAX: usize = 5000;
 const KEPT_BYTES_MAX: u64 = 16 << 20;
 
@@ -33,8 +33,8 @@ pub struct Takeover<F> {
 }
 
 impl<F: Read + Seek> Takeover<F> {
-    /// Checks that kat can continue an etcd log. The conditions in `database`, such as alarms, are
-    /// updated to the log's last entry.
+    /// Checks that kat can continue from an etcd WAL and database. `base` is the membership in the
+    /// newest `.snap` file. State such as alarms in `database` is updated to the WAL's last entry.
     pub fn new(
         mut log: EtcdLog<F>,
         database: &mut EtcdMetadata,

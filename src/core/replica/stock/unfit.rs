@@ -5,7 +5,7 @@ use std::io;
 use crate::store::stock::UnreadableEtcdData;
 use kat_proto::ids::MemberId;
 
-/// The reason why the files of a stock member cannot be taken over.
+/// The reason why kat cannot start from the data directory of a stock etcd member.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
     #[error("etcd's WAL is damaged: {0}")]

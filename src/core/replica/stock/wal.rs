@@ -29,8 +29,8 @@ const RECORD_BYTES_MAX: u64 = 256 << 20;
 /// The size of a disk sector, the unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// How many bytes after the apparent end of the WAL are searched for later writes. At most
-/// `SEARCH_FRAMES_MAX` frames are tried there.
+/// How many bytes after the apparent end of etcd's WAL are searched for later writes, to tell a
+/// torn write from damage. At most `SEARCH_FRAMES_MAX` frames are tried there.
 const SEARCH_BYTES_MAX: u64 = 4 << 20;
 const SEARCH_FRAMES_MAX: usize = 4096;
 
@@ -44,7 +44,7 @@ pub(super) struct Reader {
     checksum: Option<u32>,
 }
 
-/// The result of reading a frame.
+/// The result of reading one frame, a length-prefixed record, from etcd's WAL.
 enum Frame {
     Intact(Record),
     /// Zeros, or the end of the file.
@@ -54,7 +54,8 @@ enum Frame {
 }
 
 impl Reader {
-    /// Visits the records of a file with their offsets.
+    /// Verifies the records of one WAL file, and visits each with its byte offset. A torn write is
+    /// allowed only at the end of the newest file (`is_last`).
     pub(super) fn read(
         &mut self,
         file: &mut (impl Read + Seek),
@@ -177,7 +178,7 @@ fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<b
     Ok(false)
 }
 
-/// If the bytes at `at` look like a frame, returns its record bytes and the offset after it.
+/// If the bytes at offset `at` look like a WAL frame, returns its record and the offset after it.
 fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
     let (length, padding) = read_head(&mut bytes.get(at..)?).ok()?;
     let begin = at + LENGTH_FIELD_BYTES;

@@ -20,14 +20,14 @@ const REVISIONS_MAX: usize = 1000;
 /// The maximum bytes of encoded events in a response with several revisions. By default, gRPC
 /// clients refuse a message above 4 MiB, and a watcher may lag here where it would not in etcd.
 const ENCODED_BYTES_MAX: usize = (4 << 20) - FRAME_BYTES_MAX;
-/// The maximum memory of one batch, in bytes, while the shared budget has room.
+/// The maximum memory, in bytes, of the past events that are collected for one watch response.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The size, in bytes, from which a response keeps its share of the budget until it is sent. A
+/// The size, in bytes, from which a watch response keeps its memory reservation until it is sent. A
 /// smaller response counts only towards its connection's unsent bytes.
 const LARGE_BYTES_MIN: usize = 512 << 10;
-/// The memory budget, in bytes, that the batches of all streams share.
+/// The memory budget, in bytes, for the unsent events of all watch streams together.
 const BATCH_MEMORY_BYTES: usize = 32 << 20;
-/// The bytes that one permit of the budget's semaphore stands for.
+/// The bytes that one semaphore permit of the memory budget for watch events stands for.
 const UNIT_BYTES: usize = 1024;
 
 /// The bytes of events that a stream may hold outside the shared budget, under a memory limit.
@@ -37,7 +37,7 @@ const UNRESERVED_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone, Debug)]
 pub(super) struct BatchMemory {
     units: Arc<Semaphore>,
-    /// The bytes of events that a stream may hold without a share of the budget.
+    /// The bytes of events that a watch stream may hold without a reservation in the budget.
     pub(super) free_bytes: usize,
 }
 
@@ -69,7 +69,7 @@ pub(super) fn bytes_of(event: &Event) -> usize {
 pub(super) struct MemoryShare(Option<OwnedSemaphorePermit>);
 
 impl MemoryShare {
-    /// Adds the reservation of `other` to this share.
+    /// Adds the memory reservation `other` to this one.
     pub(super) fn merge(&mut self, other: MemoryShare) {
         match (&mut self.0, other.0) {
             (Some(mine), Some(other)) => mine.merge(other),
@@ -82,12 +82,13 @@ impl MemoryShare {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) * UNIT_BYTES
     }
 
-    /// Whether a stream may hold `bytes` of events. Grows the share if necessary and possible.
+    /// Whether a stream may hold `bytes` of events. Grows the reservation if necessary and
+    /// possible.
     pub(super) fn covers(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
         bytes <= memory.free_bytes.max(self.bytes()) || self.grow_to(bytes, memory)
     }
 
-    /// Grows the share to `bytes`. Returns false if the budget has too little left.
+    /// Grows the reservation to `bytes`. Returns false if the budget `memory` has too little left.
     fn grow_to(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
         let more = bytes.saturating_sub(self.bytes()).div_ceil(UNIT_BYTES);
         let more = u32::try_from(more).unwrap_or(u32::MAX);
@@ -104,7 +105,7 @@ impl MemoryShare {
 pub(super) struct Batch {
     /// The events. A revision is never split between batches.
     events: Vec<Event>,
-    /// The share of the memory budget that covers the events.
+    /// The memory reservation that covers the events.
     pub(super) share: MemoryShare,
     revisions: usize,
     bytes: usize,
@@ -118,8 +119,8 @@ impl Batch {
         self.is_empty() || self.encoded_bytes + more <= ENCODED_BYTES_MAX
     }
 
-    /// Adds the events that the watcher wants of one revision. A revision that changed the watched
-    /// range counts towards the limit even if all its events were filtered out.
+    /// Adds the watcher's events of one revision. A revision that changed the watched range counts
+    /// towards the limit of revisions per response even if all its events were filtered out.
     pub(super) fn add(&mut self, events: Vec<Event>) {
         self.revisions += 1;
         self.bytes += events.iter().map(bytes_of).sum::<usize>();
@@ -137,12 +138,13 @@ impl Batch {
         self.revisions >= REVISIONS_MAX
     }
 
-    /// Whether another history slice may be added. If so, the batch's memory is now reserved.
+    /// Whether more past events may be added before the batch is sent. If so, the batch's memory is
+    /// now reserved.
     pub(super) fn may_grow(&mut self, memory: &BatchMemory) -> bool {
         self.bytes < BATCH_BYTES_MAX && self.share.grow_to(self.bytes, memory)
     }
 
-    /// Returns the events, and the share of the memory budget to hold until they are sent.
+    /// Returns the events, and the memory reservation to hold until they are sent.
     pub(super) fn end(self, memory: &BatchMemory) -> (Vec<Event>, MemoryShare) {
         let is_large = self.bytes >= LARGE_BYTES_MIN.min(memory.free_bytes);
         (self.events, if is_large { self.share } else { MemoryShare::default() })

@@ -72,8 +72,8 @@ impl WatchStream {
         }
     }
 
-    /// Sends the watcher's pending batch, and then a revision whose events are read from the store
-    /// while they are sent.
+    /// Sends the pending batch of the watcher `number`, and then the `fragments` of a revision that
+    /// is too large for memory. Their events are read from the store while they are sent.
     fn send_long(&mut self, number: u64, fragments: Vec<EventRows>) {
         self.send_batch(number);
         let count = fragments.len();
@@ -98,9 +98,10 @@ impl WatchStream {
         )
     }
 
-    /// Adds a slice of history to a watcher's batch, and registers the watcher once it has caught
-    /// up. A watcher completes its batch before the next watcher reads, so a stream holds only one
-    /// batch.
+    /// Adds past events to the batch of the watcher `number`, and registers the watcher for live
+    /// events once it has caught up. `slice` is the result of a background read; with `None`, the
+    /// events are read here. A watcher completes its batch before the next one reads, so a stream
+    /// holds only one batch.
     pub(super) fn catch_up(&mut self, number: u64, slice: Option<Result<Slice, Rejection>>) {
         // The client may have canceled the watcher meanwhile.
         let Some(watcher) = self.watchers.get(&number) else { return };
@@ -137,8 +138,8 @@ impl WatchStream {
         Slice::read(self.hub.reader(), &watcher.interest, watcher.next, self.hub.batch_memory())
     }
 
-    /// Adds a slice of history to a watcher's batch. Returns the store's revision when the slice
-    /// was read; `None` if the history was compacted, which cancels the watcher.
+    /// Adds past events to the batch of the watcher `number`. Returns the store's revision when
+    /// they were read; `None` if the history was compacted, which cancels the watcher.
     fn add(&mut self, number: u64, slice: Result<Slice, Rejection>) -> Option<Revision> {
         let Ok(slice) = slice else {
             self.end_compacted(number, Revision(self.hub.reader().compact_revision()));

@@ -12,8 +12,8 @@ const HEADER_BYTES: usize = 36;
 /// The maximum encoded size of a watch response without its events, in bytes.
 pub(super) const FRAME_BYTES_MAX: usize = HEADER_BYTES + 24;
 
-/// Splits a response whose encoded size is `bytes` or more into smaller ones, between events. All
-/// but the last have the `fragment` flag.
+/// Splits a watch response whose encoded size is `bytes` or more into smaller ones, between events.
+/// All but the last have the `fragment` flag.
 ///
 /// - One event is never split, however large it is.
 pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchResponse> {

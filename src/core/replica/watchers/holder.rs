@@ -24,8 +24,8 @@ impl WatchOwner {
             && reader.auth_revision() != self.caller.auth_revision
     }
 
-    /// Returns the caller at the current auth revision; `None` if the client must log in: it never
-    /// did, its password has changed, or its user was deleted.
+    /// Returns the stream's user at the current auth revision; `None` if the client must log in,
+    /// because it never did, its password has changed, or its user was deleted.
     pub(super) fn renewed(&self, reader: &Reader) -> Option<Caller> {
         if self.caller.is_agent {
             return Some(self.caller.clone());

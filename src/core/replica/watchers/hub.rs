@@ -28,7 +28,7 @@ const STREAMS_PER_LOCK_MAX: usize = 256;
 /// The hub that passes changes from the applier to all watch streams, through one ring buffer.
 pub struct Watchers {
     reader: Reader,
-    /// The highest revision whose notes are all in the mailboxes.
+    /// The highest revision for which all watchers' notifications are in their streams' mailboxes.
     published: AtomicI64,
     closed: AtomicBool,
     alive: AtomicU64,
@@ -113,14 +113,14 @@ impl Watchers {
         }
     }
 
-    /// Returns the number of live watchers, and the number of streams.
+    /// Returns the number of live watchers, and the number of watch streams.
     pub fn counts(&self) -> (u64, u64) {
         let streams = self.inner.lock().streams.len() as u64;
         (self.alive.load(Ordering::Relaxed), streams)
     }
 
-    /// Returns the number of watchers that are catching up from history, and the number of notes
-    /// that wait in mailboxes.
+    /// Returns the number of watchers that are catching up from history, and the number of revision
+    /// notifications that wait for delivery.
     pub fn lag(&self) -> (u64, u64) {
         let registered = self.inner.lock().index.registered();
         let mut waiting = 0;
@@ -148,8 +148,8 @@ impl Watchers {
         self.each_stream(|mailbox| mailbox.recheck(reduced));
     }
 
-    /// Visits the mailboxes of all streams, and releases the lock after each
-    /// `STREAMS_PER_LOCK_MAX`.
+    /// Visits the mailboxes of all watch streams. The hub's lock is released after every
+    /// `STREAMS_PER_LOCK_MAX` streams, so that the applier does not wait long.
     fn each_stream(&self, mut visit: impl FnMut(&Mailbox)) {
         let mut next = Some(0);
         while let Some(from) = next {
@@ -186,12 +186,12 @@ impl Watchers {
         &self.batch_memory
     }
 
-    /// Returns the fair lanes that limit concurrent history reads across all streams.
+    /// Returns the fair semaphores that limit concurrent history reads across all watch streams.
     pub(super) fn readers(&self) -> &Readers {
         &self.readers
     }
 
-    /// Returns the highest revision whose notes are all in the mailboxes.
+    /// Returns the highest revision of which all watchers have been notified.
     pub(super) fn published(&self) -> Revision {
         Revision(self.published.load(Ordering::Acquire))
     }
@@ -219,14 +219,14 @@ impl Watchers {
         RegistrationRevisions { published, current: Revision(self.reader.revision()) }
     }
 
-    /// Removes the watcher `number` from the index.
+    /// Unregisters the watcher of `range` with the hub-wide id `number`.
     pub(super) fn unregister(&self, range: &KeyRange, number: u64) {
         let dropped = self.inner.lock().unregister(range, number);
         // Freed after the lock is released.
         drop(dropped);
     }
 
-    /// Registers the mailbox of a new stream, and returns the stream's number.
+    /// Registers the mailbox of a new watch stream, and returns the stream's hub-wide id.
     pub(super) fn add_stream(&self, mailbox: Arc<Mailbox>) -> u64 {
         let number = self.next_number();
         self.inner.lock().streams.insert(number, mailbox);
@@ -238,7 +238,8 @@ impl Watchers {
         self.inner.lock().streams.remove(&stream);
     }
 
-    /// Removes many watchers from the index, and yields the lock to other threads in between.
+    /// Unregisters many watchers, given as `(range, hub-wide id)`, and yields the lock to other
+    /// threads in between.
     pub(super) fn unregister_all<'a>(&self, registered: impl Iterator<Item = (&'a KeyRange, u64)>) {
         let mut inner = self.inner.lock();
         let mut rings = Vec::new();
@@ -252,8 +253,8 @@ impl Watchers {
         drop(rings);
     }
 
-    /// Makes the next published revision wake a stream. Returns false, and does nothing, if
-    /// `revision` is already published.
+    /// Makes the next published revision wake the stream that owns `mailbox`. Returns false, and
+    /// does nothing, if `revision` is already published.
     pub(super) fn wake_at_next_revision(&self, revision: Revision, mailbox: &Arc<Mailbox>) -> bool {
         let mut inner = self.inner.lock();
         if self.published() >= revision {

@@ -49,14 +49,14 @@ impl EventKinds {
     }
 }
 
-/// A watcher in the index.
+/// A watcher's entry in the index from keys to watchers: its id, its filter and its mailbox.
 #[derive(Clone, Debug)]
 pub(super) struct Registration {
-    /// The watcher's unique number in the hub.
+    /// The watcher's id, which is unique among all streams of this member.
     pub(super) number: u64,
     /// The kinds of events that the watcher wants.
     pub(super) wants: EventKinds,
-    /// The mailbox of the watcher's stream.
+    /// The notification queue of the watcher's stream.
     pub(super) mailbox: Arc<Mailbox>,
 }
 
@@ -79,7 +79,7 @@ impl Index {
         self.registered == 0
     }
 
-    /// Registers a watcher.
+    /// Registers a watcher of a key or range.
     pub(super) fn insert(&mut self, range: &KeyRange, registration: Registration) {
         self.registered += 1;
         match range.single() {
@@ -88,7 +88,7 @@ impl Index {
         }
     }
 
-    /// Removes a watcher.
+    /// Removes the watcher of `range` with the hub-wide id `number`.
     pub(super) fn remove(&mut self, range: &KeyRange, number: u64) {
         self.registered -= 1;
         let Some(key) = range.single() else {
@@ -111,8 +111,9 @@ impl Index {
         }
     }
 
-    /// Posts one note for each watcher that `changes` concern, and returns whether there was any
-    /// such watcher. Adds the mailboxes of the streams that must be woken to `woken`.
+    /// Notifies each watcher that `changes` concern, once, and returns whether there was any.
+    /// `room` is the limit of queued notifications per stream. The mailboxes of the streams that
+    /// must be woken are added to `woken`.
     pub(super) fn post(
         &mut self,
         changes: &Arc<PublishedRevision>,
@@ -132,8 +133,8 @@ impl Index {
         wanted
     }
 
-    /// Makes watchers read history from the revision `from`: those that watch any key in the
-    /// inclusive span `keys`, or all watchers if it is `None`.
+    /// Makes watchers catch up from the store's history, starting at the revision `from`: those
+    /// that watch any key in the inclusive span `keys`, or all watchers if `keys` is `None`.
     pub(super) fn send_to_history(
         &self,
         from: Revision,
@@ -178,14 +179,14 @@ impl Keys {
     }
 }
 
-/// The watchers of one key or range, by number.
+/// The watchers of one key or range, by their hub-wide ids.
 ///
 /// - Most keys have one watcher, which is stored inline because a map would be wasteful.
 #[derive(Debug, Default)]
 struct Registrations {
     first: Option<Registration>,
     others: BTreeMap<u64, Registration>,
-    /// The last revision that was posted to these watchers, and the kinds of its events so far.
+    /// The last revision of which these watchers were notified, and the kinds of its events so far.
     told: (Revision, EventKinds),
 }
 

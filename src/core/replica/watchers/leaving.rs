@@ -26,7 +26,8 @@ impl EndedWatchers {
         EndedWatchers { hub, watchers }
     }
 
-    /// Unregisters the watchers and drops `rest`: at once if few, or else on a blocking thread.
+    /// Unregisters the watchers, and frees `rest`, the stream's other state. With many watchers,
+    /// that happens on a blocking thread.
     pub(super) fn unregister(self, rest: impl Send + 'static) {
         if self.watchers.len() > INLINE_UNREGISTER_MAX
             && let Ok(runtime) = Handle::try_current()

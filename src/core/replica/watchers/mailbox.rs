@@ -1,4 +1,4 @@
-//! [`Mailbox`]: the queue of notes by which the hub notifies one stream of new revisions.
+//! [`Mailbox`]: the queue by which the hub notifies one watch stream of new revisions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,18 +12,18 @@ use crate::budget;
 use crate::store::ReducedAccess;
 use kat_proto::ids::Revision;
 
-/// The maximum number of queued notes (192 KiB) at which a stream still accepts a revision. Beyond
-/// it, the affected watchers read the history from that revision on. An accepted revision is noted
-/// for all of them, so any number of watchers on one key need no history as long as the client
-/// keeps up.
+/// The limit of queued notifications (192 KiB) per watch stream. At the limit, the watchers of a
+/// further revision must read it from the store's history. An accepted revision is queued for all
+/// its watchers, so any number of watchers on one key need no history while the client keeps up.
 const NOTES_MAX: usize = 8192;
-/// The maximum number of notes (24 MiB) of all streams together. With many streams, each gets a
-/// smaller limit.
+/// The maximum number of queued notifications (24 MiB) of all watch streams together. With many
+/// streams, each gets a smaller limit.
 const ALL_NOTES_MAX: usize = 1 << 20;
-/// The capacity, in notes, that an emptied mailbox keeps. It is also a stream's minimum limit.
+/// The capacity, in notifications, that an emptied mailbox keeps. It is also the lowest limit that
+/// a stream can get.
 const NOTES_CAPACITY_MIN: usize = 256;
 
-/// Returns how many notes may wait in each mailbox when there are `streams` streams.
+/// Returns how many notifications may wait in each mailbox when there are `streams` watch streams.
 pub(super) fn notes_per_stream(streams: usize) -> usize {
     (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_CAPACITY_MIN, NOTES_MAX)
 }
@@ -31,7 +31,7 @@ pub(super) fn notes_per_stream(streams: usize) -> usize {
 /// A notification to one watcher that a revision may have events for it.
 #[derive(Clone, Debug)]
 pub(super) struct Note {
-    /// The watcher's unique number in the hub.
+    /// The watcher's id, which is unique among all streams of this member.
     pub(super) number: u64,
     /// The revision that changed the watched keys.
     pub(super) revision: Revision,
@@ -40,10 +40,11 @@ pub(super) struct Note {
     pub(super) changes: Weak<PublishedRevision>,
 }
 
-/// The queue of notes for one watch stream. The hub fills it, and the stream empties it.
+/// The queue of revision notifications for one watch stream. The hub fills it, and the stream
+/// empties it.
 ///
-/// - Notes are in revision order.
-/// - After a note that sends a watcher to history, that watcher gets no further note until the
+/// - Notifications are in revision order.
+/// - A watcher that was notified to read the store's history gets no further notification until the
 ///   stream has emptied the mailbox.
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
@@ -61,13 +62,13 @@ pub(super) struct Mailbox {
 struct Notes {
     queue: VecDeque<Note>,
     lost: BTreeSet<u64>,
-    /// The last revision that was accepted. Its further notes are accepted even above the limit.
+    /// The last accepted revision. Its further notifications are accepted even above the limit.
     taken: Revision,
 }
 
 impl Mailbox {
-    /// Posts a note for the watcher `number`, or sends that watcher to history if `room` notes
-    /// already wait. Returns whether the stream must be woken.
+    /// Notifies the watcher `number` of a revision. If `room` notifications already wait, the
+    /// watcher must read the store's history instead. Returns whether the stream must be woken.
     pub(super) fn post(&self, number: u64, changes: &Arc<PublishedRevision>, room: usize) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
@@ -82,12 +83,13 @@ impl Mailbox {
         notes.queue.len() == 1
     }
 
-    /// Makes a watcher read history from revision `from`. Returns whether to wake the stream.
+    /// Makes the watcher `number` catch up from the store's history, starting at the revision
+    /// `from`. Returns whether the stream must be woken.
     pub(super) fn send_to_history(&self, number: u64, from: Revision) -> bool {
         self.notes.lock().send_to_history(number, from)
     }
 
-    /// Moves all notes into `queue`, which must be empty, by swapping the buffers.
+    /// Moves all notifications into `queue`, which must be empty, by swapping the buffers.
     pub(super) fn empty_into(&self, queue: &mut VecDeque<Note>) {
         queue.shrink_to(NOTES_CAPACITY_MIN);
         let mut notes = self.notes.lock();
@@ -95,7 +97,7 @@ impl Mailbox {
         notes.lost.clear();
     }
 
-    /// Returns the number of waiting notes.
+    /// Returns the number of queued notifications.
     pub(super) fn waiting(&self) -> u64 {
         self.notes.lock().queue.len() as u64
     }
@@ -130,7 +132,7 @@ impl Mailbox {
             && self.must_recheck.swap(false, Ordering::Acquire)
     }
 
-    /// Wakes the stream.
+    /// Wakes the task of the watch stream that owns this mailbox.
     pub(super) fn wake(&self) {
         self.wake_up.notify_one();
     }

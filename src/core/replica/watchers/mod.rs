@@ -1,9 +1,9 @@
 //! Watchers: delivers the events of keys to the clients that watch them.
 //!
 //! The hub ([`Watchers`]) gets every revision from the applier, and knows the watchers of each key
-//! and range. It keeps the changes that any watcher wants in one ring buffer, and posts a note
-//! (watcher, revision) to the mailbox of each affected stream. A [`WatchStream`] takes its notes on
-//! its own task, and builds responses from them.
+//! and range. It keeps the changes that any watcher wants in one ring buffer, and posts a note, the
+//! notification (watcher, revision), to the mailbox of each affected stream. A [`WatchStream`]
+//! takes its notifications on its own task, and builds responses from them.
 //!
 //! ```text
 //!  applier ── publish ──▶ Index: who wants this key? ── note ──▶ Mailbox ─┐

@@ -12,20 +12,21 @@ use super::stream::WatchStream;
 use crate::replica::fair::{Flow, Meter};
 use crate::tasks::{boxed, spawn_blocking};
 
-/// The maximum number of notes that one prefetch covers. `ROWS_MAX` limits its rows per note.
+/// The maximum number of queued revision notifications for which one prefetch reads `prev_kv`
+/// values. `ROWS_MAX` limits the rows per notification.
 const NOTES_MAX: usize = 256;
 const ROWS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct Prefetch {
-    /// How many of the next notes the current prefetch covers.
+    /// How many of the stream's next revision notifications the current prefetch covers.
     notes: usize,
     is_running: Arc<AtomicBool>,
 }
 
 impl WatchStream {
-    /// Starts a prefetch if one is needed, and returns whether the first note can be delivered now.
-    /// If not, the mailbox wakes the stream when the prefetch is done.
+    /// Starts a prefetch of `prev_kv` values if one is needed, and returns whether the next queued
+    /// revision can be delivered now. If not, the stream is woken when the prefetch is done.
     pub(super) fn take_prefetched(&mut self) -> bool {
         if self.prefetch.notes == 0 && self.hub.reader().is_cold() {
             self.begin_prefetch();

@@ -34,13 +34,13 @@ pub(super) struct ProgressRequests {
 #[derive(Clone, Copy, Debug)]
 struct Request {
     at: Revision,
-    /// The number of one watcher; `None` for all watchers of the stream.
+    /// The hub-wide id of the one watcher that the request is for; `None` for the whole stream.
     whom: Option<u64>,
 }
 
 impl ProgressRequests {
-    /// Queues a progress request at the revision `at`, for one watcher or the whole stream. As in
-    /// etcd, the request is dropped if one of those watchers is not synced.
+    /// Queues a progress request at the revision `at`, for the watcher `whom` or, with `None`, the
+    /// whole stream. As in etcd, the request is dropped if one of those watchers is not synced.
     pub(super) fn request(&mut self, at: Revision, whom: Option<u64>, watchers: &Watchers) {
         let request = Request { at, whom };
         if request.holds(watchers) {
@@ -61,9 +61,9 @@ impl ProgressRequests {
         }
     }
 
-    /// Handles the first request, if its revision is at most `delivered`; otherwise returns `None`.
-    /// The inner `None` means no response: a watcher is no longer synced, or the request was
-    /// deferred.
+    /// Handles the oldest progress request if all events up to its revision were `delivered`, and
+    /// returns `None` otherwise. `Some(None)` means that no response is sent: a watcher is no
+    /// longer synced, or the request was deferred to a later revision.
     pub(super) fn answer(
         &mut self,
         delivered: Revision,
@@ -86,7 +86,7 @@ impl ProgressRequests {
         Some(Some(response(id.unwrap_or(NO_ID), at)))
     }
 
-    /// Returns the revision that the first pending request waits for.
+    /// Returns the revision that the oldest pending progress request waits for.
     pub(super) fn waits_for(&self) -> Option<Revision> {
         self.requests.front().map(|request| request.at)
     }
@@ -120,7 +120,8 @@ impl ProgressRequests {
 }
 
 impl Request {
-    /// Whether the request concerns at least one watcher, and all are synced at its revision.
+    /// Whether the progress request concerns at least one watcher, and all those watchers are
+    /// synced at the request's revision.
     fn holds(self, watchers: &Watchers) -> bool {
         self.concerned(watchers).next().is_some()
             && self.concerned(watchers).all(|watcher| watcher.is_synced_at(self.at))

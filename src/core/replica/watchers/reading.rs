@@ -24,20 +24,20 @@ use crate::tasks::{boxed, spawn_blocking};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::Event;
 
-/// The target size of one slice of history, in bytes.
+/// The target size, in bytes, of one read of past events for a watcher that is catching up.
 const SLICE_BYTES: usize = 512 << 10;
-/// How many history slices are read concurrently. Further streams wait.
+/// How many reads of past watch events run concurrently. Further streams wait.
 const CONCURRENT_READS_MAX: u32 = 2;
-/// How many times the reading task yields before it drops a slice that its stream has not taken. A
-/// stream that is being polled takes it at the first yield, unless the thread has hundreds of
-/// tasks.
+/// How many times the reading task yields before it drops past events that their watch stream has
+/// not taken. A stream that is being polled takes them at the first yield, unless the thread has
+/// hundreds of tasks.
 const YIELDS_BEFORE_DROP: usize = 8;
 
 /// The events for one watcher in a run of consecutive revisions, read from the store's history.
 pub(super) struct Slice {
     /// The events of each revision that changed the watched range; empty if all were filtered out.
     pub(super) revisions: Vec<Vec<Event>>,
-    /// The share of the memory budget that covers `revisions`.
+    /// The memory reservation that covers the events in `revisions`.
     pub(super) share: MemoryShare,
     /// The fragments of a single revision that does not fit into memory, instead of `revisions`.
     pub(super) long: Vec<EventRows>,
@@ -51,7 +51,7 @@ impl Slice {
     /// Reads the next slice of a watcher's events, starting at the revision `from`.
     ///
     /// # Errors
-    /// The revision was compacted.
+    /// Fails if the revision was compacted.
     pub(super) fn read(
         reader: &Reader,
         interest: &Interest,
@@ -99,7 +99,7 @@ impl Slice {
     }
 }
 
-/// The fair lanes that limit the concurrent history reads and prefetches of all streams.
+/// The fair semaphores that limit the concurrent history reads and prefetches of all watch streams.
 pub(super) struct Readers {
     history: Arc<Lane>,
     pub(super) prefetches: Arc<Lane>,
@@ -127,7 +127,8 @@ enum State {
 }
 
 impl Readers {
-    /// Starts reading a slice of history for a watcher. `mailbox` wakes the stream when it is done.
+    /// Starts reading a watcher's past events from the revision `from`, on another thread. The
+    /// stream that owns `mailbox` is woken when the read is done.
     pub(super) fn begin(
         &self,
         reader: &Reader,
@@ -176,7 +177,8 @@ impl HistoryRead {
         !matches!(*self.state.lock(), State::Waiting)
     }
 
-    /// Returns the result of the read; `None` if the slice was not taken in time and was dropped.
+    /// Returns the past events that were read; `None` if the stream did not take them in time, and
+    /// they were dropped.
     pub(super) fn take(self) -> Option<Result<Slice, Rejection>> {
         let state = std::mem::take(&mut *self.state.lock());
         if let State::Read(slice) = state { Some(slice) } else { None }

@@ -1,9 +1,9 @@
 //! [`WatchStream`]: the watchers of one gRPC stream, and the queue of its
 //! responses.
 //!
-//! The response to a request is queued at once. Events are queued in small steps, from notes and
-//! from history, and only while the queue is empty. So few responses are built before the client
-//! can receive them.
+//! The response to a request is queued at once. Events are queued in small steps, from the hub's
+//! notifications and from history, and only while the queue is empty. So few responses are built
+//! before the client can receive them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -55,10 +55,10 @@ pub struct WatchStream {
     number: u64,
     pub(super) mailbox: Arc<Mailbox>,
     options: WatchOptions,
-    /// The watchers, by their numbers in the hub, which are never reused. They are boxed, because
-    /// the nodes of the map are half empty.
+    /// The watchers, by their hub-wide ids, which are never reused. They are boxed, because the
+    /// nodes of the map are half empty.
     pub(super) watchers: BTreeMap<u64, Box<Watcher>>,
-    /// Maps each watch id that the client knows to the watcher's number in the hub.
+    /// Maps each watch id that the client knows to the watcher's hub-wide id.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
     watcher_bytes: usize,
@@ -68,25 +68,25 @@ pub struct WatchStream {
     pub(super) share: MemoryShare,
     /// The memory reservation for events that the responses share with other streams.
     pub(super) common: Option<Arc<MemoryShare>>,
-    /// Notes that were taken from the mailbox.
+    /// Revision notifications that were taken from the mailbox, and are not delivered yet.
     pub(super) notes: VecDeque<Note>,
     pub(super) prefetch: Prefetch,
-    /// The numbers of the watchers that are catching up from history.
+    /// The hub-wide ids of the watchers that are catching up from history.
     pub(super) behind: BTreeSet<u64>,
-    /// The round-robin position in `behind`: the first watcher from this number on reads next.
+    /// The round-robin position in `behind`: the first watcher from this id on reads history next.
     pub(super) turn: u64,
-    /// The history read in progress, with the number of its watcher.
+    /// The history read in progress, with the hub-wide id of its watcher.
     reading: Option<(u64, HistoryRead)>,
     progress: ProgressRequests,
     holder: WatchOwner,
-    /// While a permission check is in progress, the watcher number at which it continues.
+    /// While a permission check is in progress, the hub-wide id of the next watcher to check.
     check_from: Option<u64>,
     is_logged_out: bool,
 }
 
 /// The result of one step of a watch stream's work.
 enum Step {
-    /// There may be more to do.
+    /// The stream has made progress, and may have more work at once.
     Done,
     /// There is nothing to do until the mailbox wakes the stream.
     Idle,
@@ -340,7 +340,8 @@ impl WatchStream {
         self.behind.range(self.turn..).next().or_else(|| self.behind.first()).copied()
     }
 
-    /// Takes the notes from the mailbox. If there are none, answers progress requests.
+    /// Takes the revision notifications from the mailbox. If there are none, answers progress
+    /// requests.
     fn fetch(&mut self) -> Step {
         if self.progress.is_due() {
             self.progress.on_tick(self.store_revision(), &mut self.watchers);
@@ -403,8 +404,8 @@ impl WatchStream {
         self.check_from = Some(0);
     }
 
-    /// Checks the permissions of up to `CHECKS_PER_STEP_MAX` watchers, starting at the number
-    /// `from`.
+    /// Checks the permissions of up to `CHECKS_PER_STEP_MAX` watchers, starting at the hub-wide id
+    /// `from`, and cancels those that have lost access.
     fn check_permissions(&mut self, from: u64) {
         self.check_from = None;
         let Some(caller) = self.current_caller() else { return };

@@ -14,12 +14,12 @@ use kat_proto::mvccpb;
 /// The watch id in responses that concern no watcher, or all watchers of a stream.
 pub(super) const NO_ID: i64 = -1;
 
-/// Where a watcher gets its events from.
+/// The sync state of a watcher: whether it gets live events, reads history, or was compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The watcher is registered in the hub's index, and all earlier events were delivered.
+    /// The watcher gets live events from the hub, and all earlier events were delivered.
     Synced,
-    /// The watcher is not registered, and is catching up from the store's history.
+    /// The watcher gets no live events, and is catching up from the store's history.
     Behind,
     /// The watcher's next revision was compacted. It gets no more events, and keeps its id until
     /// the client cancels it.
@@ -120,7 +120,7 @@ impl Interest {
         wanted.map(made).collect()
     }
 
-    /// Returns the key and the revision of each event whose previous value has to be read.
+    /// Returns the key and the revision of each event whose `prev_kv` must be read from the store.
     pub(super) fn missing_prev_kvs<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
