@@ -21,7 +21,7 @@ pub struct Endpoint {
 pub enum Socket {
     /// A DNS name or an IP address, without brackets, and a port.
     Tcp(String, u16),
-    /// A path, which may be relative: etcd's tests use `unix://localhost:20000`.
+    /// The path of a Unix socket, which may be relative: etcd's tests use `unix://localhost:20000`.
     Unix(PathBuf),
 }
 
@@ -43,7 +43,7 @@ impl Endpoint {
     /// Parses a URL.
     ///
     /// # Errors
-    /// The URL is malformed or has no port.
+    /// Fails if the URL is malformed or has no port.
     pub fn parse(url: &str) -> Result<Endpoint, BadUrl> {
         parse(url, None)
     }
@@ -51,7 +51,7 @@ impl Endpoint {
     /// Parses a URL, and uses `port_default` if the URL has no port.
     ///
     /// # Errors
-    /// The URL is malformed.
+    /// Fails if the URL is malformed.
     pub fn parse_or_port(url: &str, port_default: u16) -> Result<Endpoint, BadUrl> {
         parse(url, Some(port_default))
     }

@@ -18,7 +18,7 @@
     reason = "generated code"
 )]
 
-/// The descriptors of all messages and services, written by the build.
+/// The encoded protobuf `FileDescriptorSet` of all messages and services, from the build script.
 pub static DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// etcd's key-value pairs and watch events.

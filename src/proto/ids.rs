@@ -38,7 +38,7 @@ id!(
     /// The position of an entry in the raft log. The first entry has index 1.
     LogIndex(u64), "{}");
 id!(
-    /// A raft term.
+    /// A raft term: the number of an election period, which has at most one leader.
     Term(u64), "{}");
 id!(
     /// A revision of the keyspace: 1 when empty, one more for each change.

@@ -13,7 +13,8 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::Value;
 
-/// The advice for a member that has lost its data. A node gives more precise advice.
+/// The advice in error reports for a member that has lost its data. A kat node (as opposed to a
+/// drop-in etcd member) replaces it with more precise advice.
 pub const REPAIR: &str = "\
     keep the data directory. If the other members have a quorum, remove this one from the cluster, \
     and add it again with a new directory; if no member has the data, restore a snapshot. \
@@ -157,7 +158,8 @@ impl Kind {
         self.1
     }
 
-    /// Creates a report of this kind, from what failed and how to fix it.
+    /// Creates an error report with this kind's error code and exit code, from what failed and how
+    /// to fix it.
     pub fn report(self, what: impl Into<String>, fix: impl Into<String>) -> Report {
         let Kind(code, exit) = self;
         Report { what: what.into(), why: None, fix: fix.into(), code: code.into(), exit }
@@ -206,8 +208,8 @@ impl Report {
         self.code == Kind::NEWER.0
     }
 
-    /// Creates the report for a dangerous operation that the operator has not confirmed with the
-    /// cluster's name.
+    /// Creates the report for a dangerous operation that the operator has not confirmed with
+    /// `--confirm` and the cluster's name (`cluster`).
     pub fn unconfirmed(what: impl Into<String>, cluster: &str) -> Report {
         Kind::UNCONFIRMED.report(what, format!("confirm with   --confirm {cluster}"))
     }
@@ -220,7 +222,7 @@ impl Report {
     }
 }
 
-/// Returns an error, and then each of its sources.
+/// Iterates over an error and its chain of `source()` errors, outermost first.
 pub fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -256,7 +258,8 @@ pub fn damaged(why: impl fmt::Display) -> Report {
     Kind::DAMAGED.report("the store on disk is damaged", fix).because(why)
 }
 
-/// Creates the report for a store or snapshot that a newer version of kat wrote.
+/// Creates the report for a store or snapshot (`what`) that was written by `version`, a newer
+/// release of kat.
 pub fn newer(what: impl fmt::Display, version: &str) -> Report {
     let own = env!("CARGO_PKG_VERSION");
     let why = format!("this is kat {own}, which cannot read all of it; nothing was changed");

@@ -22,7 +22,8 @@ pub fn read(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<Vec<u8>> {
     read_from(File::open(path)?, bytes_max)
 }
 
-/// Reads a stream, such as standard input, to its end. See [`read`].
+/// Reads a stream, such as standard input, to its end. Like [`read`], fails with `FileTooLarge`
+/// after more than `bytes_max` bytes.
 pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
@@ -33,14 +34,15 @@ pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a file as text. See [`read`] and [`decode`].
+/// Reads a file of at most `bytes_max` bytes ([`read`]), and decodes it as UTF-8 or UTF-16 text
+/// ([`decode`]).
 pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
     decode(&read(path, bytes_max)?)
 }
 
-/// Decodes text as editors and shells save it: UTF-8 or UTF-16, with or without a byte order
-/// mark, with LF, CRLF or CR line ends. The result has LF line ends and no mark. Other bytes are
-/// an error of the kind `InvalidData`.
+/// Decodes text as editors and shells save it: UTF-8 or UTF-16, with or without a byte order mark,
+/// with LF, CRLF or CR line ends. The result has LF line ends and no byte order mark. Any other
+/// encoding fails with `InvalidData`.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {

@@ -46,8 +46,9 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
-/// Formats a byte count in binary units, rounded down: `90B`, `20KiB` or `1.2GiB`. The result is
-/// one word, in the form that settings accept. `bytes` in the dashboard's `elements.js` matches it.
+/// Formats a byte count in binary units, rounded down: `90B`, `20KiB` or `1.2GiB`. The result has
+/// no space, so configuration settings accept it. The function `bytes` in the dashboard's
+/// `elements.js` produces the same format.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let power = bytes.max(1).ilog(1024);
