@@ -19,21 +19,22 @@ use crate::tls::{ClientTls, await_acceptance, explain_certificate_alert};
 /// The timeout for opening a connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// If connecting took longer than this, the extra round trip that detects a rejected client
-/// certificate is skipped for lack of time. A rejection then appears as a broken connection.
+/// If connecting and the TLS handshake took longer than this duration, the client skips the extra
+/// round trip that detects a rejected client certificate, for lack of time. A rejection then
+/// appears as a broken connection.
 const SLOW_HANDSHAKE: Duration = Duration::from_millis(1500);
 
-/// Makes a channel to an endpoint, which connects with its first call. An endpoint with
-/// `https` needs the TLS options; one without a scheme is reached without TLS.
+/// Creates a gRPC channel to an endpoint, which connects lazily on its first call. An `https`
+/// endpoint needs `tls`; an endpoint without a scheme is reached without TLS.
 ///
 /// # Errors
-/// The endpoint is not a URL.
+/// Fails if the endpoint is not a valid URL.
 pub fn connect_to(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
     Ok(Dialer::new(endpoint, tls)?.plain())
 }
 
-/// Makes a channel as [`connect_to`] does, with HTTP/2 pings, so that watches fail if the server
-/// stops responding.
+/// Creates a lazy gRPC channel as [`connect_to`] does, with HTTP/2 keep-alive pings, so that
+/// watches fail if the server stops responding.
 pub fn with_pings(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
     Ok(Dialer::new(endpoint, tls)?.monitored())
 }
@@ -45,7 +46,7 @@ pub struct Dialer(Destination);
 #[derive(Clone)]
 enum Destination {
     Url(Uri, Box<Connector>),
-    /// A channel that the caller has made. All channels of the dialer are clones of it.
+    /// An existing gRPC channel that the caller has supplied. The dialer returns clones of it.
     Channel(Channel),
 }
 
@@ -56,18 +57,20 @@ impl From<Channel> for Dialer {
 }
 
 impl Dialer {
-    /// Creates a dialer for an endpoint. The arguments are as for [`connect_to`].
+    /// Creates a dialer for an endpoint. As for [`connect_to`], an `https` endpoint needs `tls`.
     pub fn new(endpoint: &str, tls: Option<&ClientTls>) -> Result<Dialer, http::Error> {
         let connector = Box::new(Connector { tls: tls.map(ClientTls::for_grpc), local: None });
         Ok(Dialer(Destination::Url(page(&with_scheme(endpoint), "/")?, connector)))
     }
 
-    /// Makes a channel that waits for a slow server, and sends its first request at once.
+    /// Creates a gRPC channel without keep-alive pings or an overall connect timeout. It sends its
+    /// first request without waiting for the server to accept the client certificate.
     pub fn plain(&self) -> Channel {
         self.channel(http2::channel(), Duration::MAX, Duration::ZERO)
     }
 
-    /// Makes a channel that fails if the server stops answering, or refuses the client certificate.
+    /// Creates a gRPC channel whose calls fail if the server stops answering HTTP/2 pings, or
+    /// rejects the client certificate.
     pub fn monitored(&self) -> Channel {
         self.channel(http2::monitored_channel(), CONNECT_TIMEOUT, SLOW_HANDSHAKE)
     }
@@ -86,7 +89,7 @@ impl Dialer {
     }
 }
 
-/// A function that opens a connection.
+/// A callback that opens a new connection for a gRPC channel, whenever the channel needs one.
 pub type Connect = Box<dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn AnyIo>>> + Send>;
 
 /// Makes a channel that connects on its first call. All channels are created by this function, so
@@ -123,7 +126,7 @@ async fn connect(
 }
 
 impl ClientTls {
-    /// Makes a channel with these TLS settings; see [`with_pings`].
+    /// Creates a gRPC channel with these TLS settings and HTTP/2 keep-alive pings ([`with_pings`]).
     #[doc(hidden)]
     pub fn channel_with_pings(&self, endpoint: &str) -> Result<Channel, http::Error> {
         with_pings(endpoint, Some(self))

@@ -44,10 +44,10 @@ pub struct Connector {
 /// A connection to another member.
 type PeerStream = TokioIo<Box<dyn AnyIo>>;
 
-/// Returns the URI of a path at a peer URL.
+/// Builds the request URI for the HTTP path `path` at a member's peer URL.
 ///
 /// # Errors
-/// The URL is malformed.
+/// Fails if the peer URL is malformed.
 pub fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
     let uri = match Endpoint::parse(peer_url) {
         // A socket path can contain characters that a host name cannot, so it is hex-encoded.

@@ -24,8 +24,8 @@ const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 /// The maximum number of addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Connects to a host, from the local address if there is one. An error names the host, and says
-/// for each of its addresses why it failed.
+/// Opens a TCP connection to a host, with `local` as the source address if it is given. The error
+/// names the host, and the cause of the failure for each of the host's addresses.
 pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<TcpStream> {
     let connected = async {
         let addresses = resolver::SYSTEM.resolve(host, port).await?;
@@ -37,8 +37,8 @@ pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<Tc
     })
 }
 
-/// Orders addresses so that IPv4 and IPv6 alternate. With a local address, only the addresses of
-/// its IP version are kept.
+/// Orders addresses so that IPv4 and IPv6 alternate. If a source address (`local`) is given, only
+/// addresses of the same IP version are kept.
 fn interleave_ip_versions(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> Vec<SocketAddr> {
     let first = local.or(addresses.first().map(SocketAddr::ip));
     let (preferred, mut others): (Vec<_>, Vec<_>) = addresses

@@ -23,7 +23,8 @@ const HEADER_BYTES: usize = 12;
 /// The maximum number of labels and compression pointers in a name, which stops pointer loops.
 const NAME_STEPS_MAX: usize = 256;
 
-/// The flags in the third byte of the DNS header, and the flag and response code in the fourth.
+/// The masks of the DNS header: three flags in its third byte, then one flag and the response code
+/// in its fourth byte.
 const IS_RESPONSE: u8 = 0x80;
 const IS_AUTHORITATIVE: u8 = 0x04;
 const IS_TRUNCATED: u8 = 0x02;
@@ -34,7 +35,7 @@ const NO_SUCH_NAME: u8 = 3;
 /// The EDNS OPT record that allows UDP responses of up to 1232 bytes (RFC 6891).
 const EDNS_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
-/// The settings of `resolv.conf`.
+/// A DNS client with the name servers, search domains and options of `resolv.conf`.
 #[derive(Debug)]
 pub struct NameServers {
     servers: Vec<SocketAddr>,
@@ -113,8 +114,9 @@ impl NameServers {
         names
     }
 
-    /// Queries the name servers in turn for the records of type `kind`. `decode` returns `None` for
-    /// a malformed response.
+    /// Queries the name servers one after another for the DNS records of type `kind`, and returns
+    /// the first usable response as `decode` parses it. `decode` returns `None` for a malformed
+    /// response.
     pub async fn ask<T>(
         &self,
         full_name: &str,
@@ -206,7 +208,8 @@ fn responds_to(response: &[u8], query: &[u8]) -> bool {
         && response[4..6] == query[4..6]
 }
 
-/// Fails for a response that says nothing about the name: an error code or a lame referral.
+/// Fails if a DNS response does not answer the question: it has an error code other than NXDOMAIN,
+/// or it is a lame referral (empty, and from a server that is neither authoritative nor recursive).
 fn check(response: &[u8]) -> io::Result<()> {
     let knows = response[2] & IS_AUTHORITATIVE != 0 || response[3] & CAN_RECURSE != 0;
     match response[3] & RESPONSE_CODE_MASK {
@@ -218,8 +221,9 @@ fn check(response: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Decodes the answer records of type `kind`, whose data is `N` bytes followed by a name. Names are
-/// returned without the final dot. `None` if the response is malformed.
+/// Decodes the answer records of type `kind` from a DNS response. Each record's data is `N` bytes
+/// of fixed fields (6 for SRV, 0 for PTR) and a domain name; both are returned, the name without
+/// its final dot. `None` if the response is malformed.
 pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N], String)>> {
     let mut records = Vec::new();
     // The name of the question is followed by its type and class.
@@ -238,7 +242,8 @@ pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N
     Some(records)
 }
 
-/// Decodes a name, which may be compressed, and returns it with the position after it.
+/// Decodes the possibly compressed domain name at offset `at` of a DNS message. Returns the name
+/// and the offset after it.
 fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     let mut end = None;

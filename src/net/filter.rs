@@ -24,12 +24,13 @@ pub trait Filter {
         Ok(())
     }
 
-    /// Returns how many leading bytes of a non-vectored write to skip, as they were already sent.
+    /// Returns how many leading bytes of a non-vectored write of `_length` bytes are reported as
+    /// written without being sent, because they were sent earlier.
     fn skip_sent(&mut self, _length: usize) -> usize {
         0
     }
 
-    /// Runs after every attempt to write.
+    /// Runs after every attempt to write. `_is_ready` is false if the write returned `Pending`.
     fn on_write(&mut self, _is_ready: bool) {}
 
     /// Runs after a successful write, with the bytes that were written.

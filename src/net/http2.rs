@@ -17,9 +17,9 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
 use tonic::transport::Endpoint;
 
-/// The limit of stream errors on a gRPC connection: none. h2 counts errors over the whole life of a
-/// connection, which may be a year, and also counts the frames that were in flight when a call was
-/// cancelled. RFC 9113 §5.1 allows such frames.
+/// The limit of HTTP/2 stream errors on a gRPC connection; `None` means unlimited. h2 counts errors
+/// over the whole life of a connection, which may be a year, and also counts the frames that were
+/// in flight when a call was cancelled. RFC 9113 §5.1 allows such frames.
 const GRPC_STREAM_ERRORS_MAX: Option<usize> = None;
 
 /// The limit of stream errors on a plain HTTP connection, whose clients normally cause none. It is
@@ -67,7 +67,7 @@ pub enum Role {
     Pages,
 }
 
-/// The settings of a server that depend on its listener, its flags or its memory limit.
+/// The HTTP/2 settings of a server that depend on its listener, its flags or its memory limit.
 pub struct Server {
     /// The kind of requests that the server expects.
     pub role: Role,
@@ -75,7 +75,8 @@ pub struct Server {
     pub streams_max: u32,
     /// The flow-control window per stream: the request bytes that may be unread.
     pub stream_window_bytes: u32,
-    /// The send buffer size per stream. It is set if hyper's 400 KiB would exceed the memory limit.
+    /// The send buffer size per HTTP/2 stream. `None` keeps hyper's default of 400 KiB; a smaller
+    /// size is set if that default would exceed the member's memory limit.
     pub send_buffer_bytes: Option<usize>,
     /// The idle time after which the server pings, to detect dead clients; zero disables pings.
     pub ping_every: Duration,
@@ -107,19 +108,22 @@ impl Server {
     }
 }
 
-/// Returns the settings of a gRPC client that waits for a slow server.
+/// Returns the HTTP/2 settings of a gRPC client without keep-alive pings, which therefore waits
+/// indefinitely for a slow server.
 pub fn channel() -> Endpoint {
     Endpoint::from_static(UNUSED_URL)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES)
         .http2_max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
 }
 
-/// Returns the settings of a gRPC client whose calls fail if the server stops answering.
+/// Returns the HTTP/2 settings of a gRPC client with keep-alive pings, whose calls fail if the
+/// server stops answering.
 pub fn monitored_channel() -> Endpoint {
     channel().http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_TIMEOUT)
 }
 
-/// Returns the settings of the connection to a member that all clients of a proxy share.
+/// Returns the HTTP/2 settings of the gRPC proxy's connection to a member, which all clients of the
+/// proxy share.
 pub fn proxy_client() -> legacy::Builder {
     let mut builder = legacy::Client::builder(TokioExecutor::new());
     builder

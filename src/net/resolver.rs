@@ -16,7 +16,7 @@ use tokio::time::timeout;
 /// How long a lookup may take. The system gives each of up to three name servers five seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a caller waits for a lookup if there is a previous result.
+/// How long a caller waits for a DNS lookup before it falls back to the previous lookup's result.
 const SLOW_LOOKUP_WAIT: Duration = Duration::from_millis(300);
 
 /// How long a cached result may be used in place of a slow lookup.
@@ -26,7 +26,7 @@ const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
 /// of further names are neither shared nor cached.
 const NAMES_MAX: usize = 256;
 
-/// The resolver of this process.
+/// The process-wide host name resolver, which uses the C library's `getaddrinfo`.
 pub static SYSTEM: Resolver = Resolver::new(system_lookup);
 
 /// The addresses of a name, or the lookup's error. They are `SocketAddr`s with port 0, because an

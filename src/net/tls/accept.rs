@@ -47,11 +47,11 @@ struct TlsInner {
     trust: Option<TrustStore>,
 }
 
-/// A connection after its handshake.
+/// An accepted TLS connection after a successful handshake, with the client's identity.
 pub struct Handshake<I> {
     pub stream: TlsStream<I>,
-    /// The common name of the client's certificate, which is its user with `client_cert_auth`.
-    /// `None` without that option.
+    /// The common name of the client's certificate, which serves as the client's etcd user name.
+    /// `None` unless the option `client_cert_auth` is set.
     pub common_name: Option<Arc<str>>,
 }
 
@@ -73,7 +73,7 @@ struct Rejection {
     server_name: String,
     names: Option<CertificateNames>,
     why: String,
-    /// Whether the client disconnected, which is only logged at level debug.
+    /// Whether the client disconnected during the handshake, which is logged only at level debug.
     is_end: bool,
 }
 
@@ -81,7 +81,7 @@ impl Tls {
     /// Reads the certificates, the key and the trusted CAs.
     ///
     /// # Errors
-    /// A file is missing or malformed.
+    /// Fails if a file is missing or malformed.
     pub fn new(options: TlsOptions) -> Result<Tls, BadTls> {
         let provider = options.provider();
         let pair = Arc::new(CertKeyPair::open(&options.cert_file, &options.key_file)?);
@@ -126,10 +126,11 @@ impl Tls {
         Ok(config)
     }
 
-    /// Returns the client's first choice among the supported key exchange groups. rustls would
-    /// prefer P-384, for which Go sends no key share: that costs a round trip, and more CPU.
+    /// Chooses the key exchange groups for a handshake: the first supported group in the client's
+    /// `offered` list for TLS 1.3, and the first for TLS 1.2, which has no post-quantum group.
     ///
-    /// The result also has the first choice for TLS 1.2, which has no post-quantum key exchange.
+    /// rustls would prefer P-384, for which Go clients send no key share: that costs a round trip,
+    /// and more CPU.
     fn groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
         let first = |version| {
             let usable =
@@ -151,7 +152,8 @@ impl Tls {
         CertificateFacts::of_pem(&TlsFile::at(&self.0.options.cert_file).read().ok()?).ok()
     }
 
-    /// Enforces `revocations` on all listeners that share this `Tls`. Later calls have no effect.
+    /// Makes all listeners that share this `Tls` reject the client certificates that `revocations`
+    /// lists, in the way that `on_revoked` selects. Only the first call has an effect.
     #[doc(hidden)]
     pub fn enforce(&self, revocations: &Revocations, on_revoked: OnRevoked) {
         self.0.revocations.get_or_init(|| (revocations.clone(), on_revoked));
@@ -187,7 +189,7 @@ impl Tls {
         }
     }
 
-    /// Logs a connection that was rejected before its handshake had a result.
+    /// Logs the rejection of a connection from `remote` whose TLS handshake never completed.
     #[doc(hidden)]
     pub fn log_rejected(&self, remote: &str, why: &str) {
         self.log(remote, &Rejection { why: why.to_owned(), ..Rejection::default() });
@@ -295,7 +297,8 @@ impl Tls {
     }
 }
 
-/// Checks the certificate that the member presents as a client.
+/// Checks that the certificate and key for this member's outgoing connections are either both
+/// unset, or a valid pair.
 fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
     match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
         (true, true) => Ok(()),

@@ -42,7 +42,7 @@ struct State {
     authorities: Arc<Authorities>,
 }
 
-/// A set of CAs.
+/// A set of trusted CA certificates, with their subjects.
 #[derive(Debug)]
 pub(super) struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
@@ -51,7 +51,7 @@ pub(super) struct Authorities {
 }
 
 impl TrustStore {
-    /// Reads the CAs from a file, or those of the system.
+    /// Reads the trusted CAs from `ca_file`, or from the operating system's bundle if it is `None`.
     pub(super) fn open(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
         TrustStore::read(ca_file, Authorities::parse)
     }
@@ -97,7 +97,7 @@ impl TrustStore {
         TrustStore { path, state: Mutex::new(state) }
     }
 
-    /// Returns the CAs for a handshake that begins now.
+    /// Returns the trusted CAs for a new handshake, after reloading the CA file if it has changed.
     pub(super) fn current(&self) -> Arc<Authorities> {
         // The file is read under the lock, so that older content never replaces newer content.
         let mut state = self.state.lock();

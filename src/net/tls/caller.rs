@@ -16,7 +16,8 @@ use super::reverse;
 /// that one slow name does not use up the handshake timeout.
 const LOOKUPS_MAX: usize = 4;
 
-/// Checks the names of a certificate against the peer's address.
+/// Checks that a peer's certificate is valid for the IP address that the peer connects from:
+/// directly, or through a forward or reverse DNS lookup.
 pub(super) async fn check(names: &CertificateNames, address: IpAddr) -> Result<(), BadTls> {
     let address = address.to_canonical();
     let CertificateNames { hosts, addresses, .. } = names;

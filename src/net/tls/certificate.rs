@@ -138,7 +138,8 @@ pub(super) fn parse_key(file: TlsFile<'_>, content: &[u8]) -> Result<Arc<dyn Sig
     })
 }
 
-/// Checks that a key belongs to the first certificate of a chain.
+/// Pairs a certificate chain with a private key. Fails unless the key belongs to the chain's first
+/// certificate.
 pub(super) fn combine(
     chain: Vec<CertificateDer<'static>>,
     key: Arc<dyn SigningKey>,

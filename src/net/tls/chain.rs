@@ -34,7 +34,7 @@ pub(super) enum Purpose {
 /// The reason why a certificate is refused.
 #[derive(Debug)]
 pub(super) struct Refusal {
-    /// Selects the alert that the other side gets.
+    /// The rustls error that determines which TLS alert the other side receives.
     pub(super) alert: CertificateError,
     /// The explanation for the log.
     pub(super) text: String,
@@ -52,7 +52,8 @@ impl Refusal {
     }
 }
 
-/// Verifies the chain of a certificate. `now` is in seconds since 1970.
+/// Verifies that the certificate `der` chains to a trusted CA through `intermediates`, and may be
+/// used for `purpose`. `now` is in seconds since 1970.
 pub(super) fn verify(
     der: &[u8],
     purpose: Purpose,
@@ -88,7 +89,8 @@ struct ChainSearch<'a> {
 }
 
 impl<'a> ChainSearch<'a> {
-    /// Tries every issuer of the last certificate of a chain, which begins with the leaf.
+    /// Extends a partial chain, which begins with the leaf, to a trusted CA by trying each possible
+    /// issuer of its last certificate.
     fn extend(&mut self, chain: &mut Vec<&'a Certificate<'a>>) -> Result<(), Refusal> {
         let last = chain[chain.len() - 1];
         let roots = self.roots.iter().map(|issuer| (issuer, true));
@@ -177,7 +179,8 @@ fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), Refusal
     Ok(())
 }
 
-/// Checks the rules that apply to a whole chain, from the leaf to the CA.
+/// Checks the extended key usage, policies and name constraints of a whole chain, which is ordered
+/// from the leaf to the CA.
 fn check_chain(chain: &[&Certificate<'_>], purpose: Purpose) -> Result<(), Refusal> {
     let serves = |certificate: &Certificate<'_>| {
         certificate.x509.extended_key_usage().ok().flatten().is_none_or(|usage| match purpose {

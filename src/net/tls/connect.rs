@@ -37,7 +37,7 @@ impl ClientTls {
     /// Reads the CAs and the client certificate, which defaults to the server certificate.
     ///
     /// # Errors
-    /// A file is missing or malformed.
+    /// Fails if a file is missing or malformed.
     pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
         let trust = match options.trusts_all {
             true => None,
@@ -50,7 +50,7 @@ impl ClientTls {
     /// Without a CA, any server is accepted.
     ///
     /// # Errors
-    /// The PEM text contains no certificate.
+    /// Fails if the PEM text contains no certificate.
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
         let trust = authority.map(TrustStore::of_pem).transpose()?;
         ClientTls::with_trust(&TlsOptions::default(), trust)

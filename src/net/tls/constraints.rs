@@ -11,7 +11,8 @@ use super::structure::{Constraints, NameConstraint};
 use super::syntax::{is_domain, mailbox, uri_host};
 use super::x509::Certificate;
 
-/// Checks a chain, which begins with the leaf. The error names what is not permitted.
+/// Checks the X.509 name constraints of a certificate chain, which begins with the leaf. The error
+/// identifies the first name that a CA does not permit.
 pub(super) fn check(chain: &[&Certificate<'_>]) -> Result<(), String> {
     for (depth, issuer) in chain.iter().enumerate() {
         let Some(constraints) = issuer.name_constraints() else { continue };
@@ -76,7 +77,8 @@ fn is_mapped(address: &[u8]) -> bool {
     <[u8; 16]>::try_from(address).is_ok_and(|it| Ipv6Addr::from(it).to_ipv4_mapped().is_some())
 }
 
-/// Whether `domain` is `base` or a subdomain. A base with a leading dot covers only subdomains.
+/// Whether `domain` is `base` or a subdomain of it. If `base` starts with a dot, only subdomains
+/// match.
 fn is_within(domain: &str, base: &str) -> bool {
     domain.strip_suffix(base).is_some_and(|rest| {
         rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')

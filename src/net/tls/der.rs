@@ -37,7 +37,7 @@ impl<'a> Der<'a> {
         (tag & 0x1f != 0x1f).then_some((tag, Der(content)))
     }
 
-    /// Reads the content of an element with this tag.
+    /// Reads the next DER element and returns its content; `None` unless the element has this tag.
     pub(super) fn read(&mut self, tag: u8) -> Option<Der<'a>> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, content)| content)
     }
@@ -52,7 +52,7 @@ impl<'a> Der<'a> {
         std::iter::from_fn(|| (!self.0.is_empty()).then(|| read(&mut self))).collect()
     }
 
-    /// Reads a BOOLEAN that is false if it is absent.
+    /// Reads an optional BOOLEAN element, and returns false if the next element is not a BOOLEAN.
     pub(super) fn flag(&mut self) -> Option<bool> {
         if !self.has(BOOLEAN) {
             return Some(false);
@@ -91,7 +91,7 @@ impl<'a> Der<'a> {
         self.long_oid().filter(|bytes| arcs(bytes).all(fits))
     }
 
-    /// Reads a BIT STRING: the number of unused bits, and its bytes.
+    /// Reads a BIT STRING, and returns the number of unused bits in its last byte, and its bytes.
     pub(super) fn bits(&mut self) -> Option<(u8, &'a [u8])> {
         let (&unused, bytes) = self.read(BIT_STRING)?.0.split_first()?;
         let zeros = bytes.last().map_or(0, |last| last.trailing_zeros().min(7));

@@ -27,7 +27,7 @@ impl CertificateFacts {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// The file contains no valid certificate.
+    /// Fails if the PEM text contains no valid certificate.
     pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
         let none = || BadTls("there is no certificate in it".to_owned());
         let der = certificates(pem).next().ok_or_else(none)?;
@@ -54,7 +54,7 @@ impl CertificateFacts {
         parsed.map(|(_, it)| it.raw_serial().to_vec()).unwrap_or_default()
     }
 
-    /// The public key, without its algorithm.
+    /// Returns the raw bytes of the certificate's public key, without the algorithm identifier.
     #[doc(hidden)]
     pub fn public_key(&self) -> Vec<u8> {
         let parsed = X509Certificate::from_der(&self.der);

@@ -28,7 +28,7 @@ impl<'a> TlsFile<'a> {
         self.read_up_to(PEM_BYTES_MAX)
     }
 
-    /// Reads the file. The common errors have etcd's text.
+    /// Reads the file, and fails if it exceeds `bytes_max`. Common I/O errors get etcd's wording.
     pub(super) fn read_up_to(self, bytes_max: u64) -> Result<Vec<u8>, BadTls> {
         small_file::read(self.path, bytes_max).map_err(|why| {
             let text = match why.kind() {
@@ -41,7 +41,8 @@ impl<'a> TlsFile<'a> {
         })
     }
 
-    /// Creates an error from etcd's message (`summary`), the file's name and its content.
+    /// Creates an error message from etcd's wording (`summary`), the file's flag and path, and a
+    /// description of what the file holds (`content`).
     pub(super) fn error(self, summary: &str, content: &str) -> BadTls {
         BadTls(format!("{summary}: {self} {content}"))
     }

@@ -14,7 +14,8 @@ use super::{certificate, crl};
 pub struct BadFile {
     /// The file's flag and path, or those of both files if a key does not match its certificate.
     pub files: String,
-    /// The cause, which begins with etcd's text.
+    /// The reason why the file cannot be used. The message begins with etcd's wording for that
+    /// error.
     pub why: BadTls,
 }
 
@@ -46,7 +47,8 @@ impl TlsOptions {
     }
 }
 
-/// Checks a certificate and its key, if both are given.
+/// Checks that a certificate file and a key file, each given as its flag and path, form a valid
+/// pair. Does nothing if either path is empty.
 fn check_pair(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), BadFile> {
     let [cert, key] = [cert, key].map(|(flag, path)| TlsFile { flag, path });
     if cert.path.as_os_str().is_empty() || key.path.as_os_str().is_empty() {

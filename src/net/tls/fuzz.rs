@@ -28,8 +28,9 @@ static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
 static ROOT: LazyLock<Authorities> =
     LazyLock::new(|| Authorities::of(vec![sign(&unsigned("root", "root", &[is_ca()]))]));
 
-/// Verifies arbitrary bytes as a chain. An accepted certificate must match its issuer in
-/// `is_signed_by`, which revocation relies on.
+/// Runs the `certificate` fuzz target, which signs and verifies arbitrary bytes as a certificate
+/// chain. For an accepted chain, `is_signed_by` must find the leaf's issuer, because revocation
+/// relies on that.
 pub fn run(input: &[u8]) {
     structure::revoked_serials(input);
     let mut rest = Der(input);
@@ -79,7 +80,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![chain_of(&[], &[is_ca()]).concat(), chain_of(&leaf, &middle).concat()]
 }
 
-/// The signed parts of a leaf and of its issuer, with these extensions.
+/// Builds the unsigned parts (`TBSCertificate`) of a leaf and of its intermediate CA. The arguments
+/// are their encoded extensions.
 fn chain_of(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> [Vec<u8>; 2] {
     [unsigned("leaf", "middle", leaf), unsigned("middle", "root", middle)]
 }

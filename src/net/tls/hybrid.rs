@@ -14,7 +14,7 @@ use rustls::{Error, NamedGroup, PeerMisbehaved, ProtocolVersion};
 
 const X25519_BYTES: usize = 32;
 
-/// The key exchange group, for clients and servers.
+/// The hybrid post-quantum TLS key exchange group X25519MLKEM768, for clients and servers.
 #[derive(Debug)]
 pub(super) struct X25519MlKem768;
 

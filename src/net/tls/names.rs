@@ -26,7 +26,7 @@ pub(super) struct CertificateNames {
 /// Returns the common name of the first certificate in a PEM file.
 ///
 /// # Errors
-/// The file cannot be read, or there is no certificate in it.
+/// Fails if the file cannot be read, or contains no certificate.
 pub fn common_name(cert_file: &Path) -> Result<String, BadTls> {
     let file = TlsFile::at(cert_file);
     let content = file.read()?;
@@ -56,7 +56,8 @@ impl CertificateNames {
         names
     }
 
-    /// Whether the certificate has this host name or address.
+    /// Whether the certificate's subject alternative names cover `host`, a DNS name or an IP
+    /// address.
     pub(super) fn has(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
@@ -134,8 +135,8 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(|v6| IpAddr::from(v6).to_canonical()))
 }
 
-/// Whether a name matches a host; `*` matches the first label. A name that is not well-formed,
-/// such as one with a final dot, matches only itself.
+/// Whether a certificate's DNS name (`name`) matches `host`; a leading `*` matches one label. A
+/// malformed name, such as one with a final dot, matches only itself.
 fn matches(name: &str, host: &str) -> bool {
     let bare = host.strip_suffix('.').unwrap_or(host);
     let (pattern, compared) = match name.strip_prefix("*.") {

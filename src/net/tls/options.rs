@@ -14,10 +14,10 @@ pub struct TlsOptions {
     pub key_file: PathBuf,
     /// The certificate and key for connections that this member opens: both, or neither.
     pub client_pair: (PathBuf, PathBuf),
-    /// The CAs of client certificates, as PEM. If set, each client needs a certificate. A change of
-    /// the file applies from the next handshake on.
+    /// The PEM file with the CAs that sign client certificates. If it is set, every client needs a
+    /// certificate. A change of the file applies from the next handshake on.
     pub ca_file: Option<PathBuf>,
-    /// Whether clients need a certificate, whose common name is their user.
+    /// Whether clients need a certificate, whose common name then serves as their etcd user name.
     pub client_cert_auth: bool,
     /// The list of revoked certificates, as DER.
     pub crl_file: Option<PathBuf>,
@@ -110,7 +110,7 @@ impl TlsVersion {
     /// Parses `TLS1.2` or `TLS1.3`; an empty string gives `None`.
     ///
     /// # Errors
-    /// The version is not supported.
+    /// Fails for any other version string.
     pub fn read(text: &str) -> Result<Option<TlsVersion>, BadTls> {
         match text {
             "" => Ok(None),
@@ -127,7 +127,7 @@ impl TlsOptions {
     /// Checks the names of cipher suites, before any file is read.
     ///
     /// # Errors
-    /// A name is unknown.
+    /// Fails if a name is not a cipher suite that Go knows.
     pub fn check_suites(names: &[String]) -> Result<(), BadTls> {
         match names.iter().find(|name| !CIPHER_SUITE_NAMES.contains(&name.as_str())) {
             Some(name) => Err(BadTls(format!("unexpected TLS cipher suite {name:?}"))),

@@ -29,13 +29,14 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub struct Block {
     /// The block's type: the words after `BEGIN`, such as `CERTIFICATE`.
     pub(super) label: String,
-    /// Whether the label or a header says that a password is needed.
+    /// Whether the block's label or one of its headers marks the content as encrypted with a
+    /// password.
     pub(super) is_encrypted: bool,
     /// The decoded content.
     pub der: Vec<u8>,
 }
 
-/// A block whose last line has not been read yet.
+/// A PEM block that is being parsed: its `-----END` line has not been read yet.
 struct OpenBlock<'a> {
     label: &'a [u8],
     is_encrypted: bool,
@@ -115,7 +116,7 @@ pub(super) fn describe(file: &[u8]) -> String {
     }
 }
 
-/// Quotes a label for a message.
+/// Quotes a PEM block's label for an error message, truncated to 40 characters.
 pub(super) fn quote(label: &str) -> String {
     format!("{:?}", label.chars().take(40).collect::<String>())
 }

@@ -63,7 +63,7 @@ fn by_rust_crypto(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     Some(Arc::new(Key { public: public.ok()?.into_vec(), secret }))
 }
 
-/// A key that ring cannot use.
+/// A private key that ring does not support (P-521, or unusual RSA), so RustCrypto signs with it.
 #[derive(Debug)]
 struct Key {
     /// The `SubjectPublicKeyInfo`, as DER.

@@ -71,7 +71,8 @@ pub enum Verdict {
     Revoked(OnRevoked),
 }
 
-/// Keeps a connection subject to later revocations, until this value is dropped.
+/// Registers an open connection so that revoking its client certificate later aborts it. Dropping
+/// this value unregisters the connection.
 pub struct Registration {
     revocations: Revocations,
     number: u64,
@@ -102,7 +103,8 @@ impl Revocations {
         }
     }
 
-    /// Returns the certificates that were accepted since the last call.
+    /// Returns and clears the record of client certificates that were accepted since the previous
+    /// call.
     pub fn take_seen(&self) -> Vec<CertificateFacts> {
         std::mem::take(&mut self.0.lock().seen).into_values().collect()
     }

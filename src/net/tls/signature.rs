@@ -25,7 +25,7 @@ use super::options::ring_provider;
 /// The supported sizes of RSA keys, in bits.
 pub(super) const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
-/// The largest RSA key that the other side of a handshake may send; Go's limit.
+/// The size limit, in bytes, of an RSA modulus in the other side's certificates, as in Go's TLS.
 const SENT_RSA_BYTES_MAX: usize = 1024;
 
 /// The sizes of RSA keys that ring verifies, in bytes.
@@ -209,8 +209,8 @@ impl PublicKey {
             && rsa_numbers(&self.bytes).is_some_and(|it| it.0.len() > SENT_RSA_BYTES_MAX)
     }
 
-    /// Whether TLS 1.3 allows a scheme for this key: it ties each curve to one hash, and has no
-    /// PKCS#1 signatures.
+    /// Whether TLS 1.3 allows `scheme` for this key. TLS 1.3 ties each ECDSA curve to one hash, and
+    /// forbids PKCS#1 v1.5 signatures.
     pub(super) fn fits_tls13(&self, scheme: Scheme) -> bool {
         match scheme {
             Scheme::Ecdsa(Hash::Sha256) => self.algorithm == alg_id::ECDSA_P256,

@@ -40,7 +40,8 @@ pub(super) enum NameConstraint<'a> {
     Other,
 }
 
-/// Checks the signed part of a certificate, and returns the number of its extensions.
+/// Checks that a certificate is strict DER, and returns the number of its extensions; `None` if it
+/// is malformed.
 pub(super) fn count_extensions(certificate: &[u8]) -> Option<usize> {
     let mut outer = Der(certificate).read(SEQUENCE)?;
     let mut signed = outer.read(SEQUENCE)?;
@@ -66,7 +67,8 @@ pub(super) fn count_extensions(certificate: &[u8]) -> Option<usize> {
     Some(signed.read(0xa3)?.read(SEQUENCE)?.all(extension)?.len())
 }
 
-/// Reads the serial numbers in a revocation list of version 2.
+/// Returns the revoked serial numbers of a DER revocation list (CRL) of version 2; `None` if it is
+/// malformed.
 pub(super) fn revoked_serials(list: &[u8]) -> Option<Vec<&[u8]>> {
     let mut signed = Der(list).read(SEQUENCE)?.read(SEQUENCE)?;
     signed.number(INTEGER)?;

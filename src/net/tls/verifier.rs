@@ -28,12 +28,13 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// Makes the verifier of one handshake.
+    /// Creates the verifier for one handshake. Without `authorities`, it accepts any certificate.
     pub(super) fn new(authorities: Option<Arc<Authorities>>, allowed: AllowedNames) -> Verifier {
         Verifier { authorities, allowed, refusal: OnceLock::new() }
     }
 
-    /// Replaces the error of a handshake by the verifier's reason, if it caused the error.
+    /// Returns the verifier's detailed reason if it has rejected the certificate, and otherwise the
+    /// handshake's `error` unchanged.
     pub(super) fn explain(verifier: Option<&Verifier>, error: io::Error) -> io::Error {
         match verifier.and_then(|verifier| verifier.refusal.get()) {
             Some(text) => io::Error::new(error.kind(), text.as_str()),

@@ -16,9 +16,9 @@ use super::names::decode_attribute;
 use super::signature::PublicKey;
 use super::structure::{self, Constraints, NameConstraint};
 
-/// The last arc of the OIDs below 2.5.29 of the extensions that decide whether a chain is valid:
-/// key usage, alternative names, basic constraints, name constraints, policies, policy mappings,
-/// policy constraints, extended key usage, inhibit anyPolicy.
+/// The X.509 extensions that chain verification enforces, each as the last number N of its OID
+/// `2.5.29.N`: key usage, alternative names, basic constraints, name constraints, policies, policy
+/// mappings, policy constraints, extended key usage, inhibit anyPolicy.
 const ENFORCED_EXTENSION_ARCS: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
 
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
@@ -31,7 +31,7 @@ pub(super) struct Certificate<'a> {
 }
 
 impl<'a> Certificate<'a> {
-    /// Parses DER. The error has etcd's text.
+    /// Parses and validates a DER certificate by Go's rules. The error has etcd's wording.
     pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
         let x509 = match X509Certificate::from_der(der) {
             Ok(([], x509)) if has_exact_envelope(der, x509.tbs_certificate.as_ref()) => x509,
@@ -57,7 +57,7 @@ impl<'a> Certificate<'a> {
         format!("{:?}", self.x509.subject().to_string())
     }
 
-    /// The parsed extensions.
+    /// Returns the certificate's X.509 extensions in parsed form.
     pub(super) fn extensions(&self) -> impl Iterator<Item = &ParsedExtension<'a>> {
         self.x509.extensions().iter().map(X509Extension::parsed_extension)
     }
@@ -71,7 +71,8 @@ impl<'a> Certificate<'a> {
         names.unwrap_or_default()
     }
 
-    /// The name constraints.
+    /// Returns the names that this CA may or may not certify; `None` without a name constraints
+    /// extension.
     pub(super) fn name_constraints(&self) -> Option<Constraints<'a>> {
         let found = self.x509.extensions().iter().find(|it| it.oid.as_bytes() == NAME_CONSTRAINTS);
         structure::name_constraints(found?.value)
@@ -89,7 +90,8 @@ impl<'a> Certificate<'a> {
         self.x509.is_ca()
     }
 
-    /// Checks that the certificate may sign certificates. Version 1 has no CA flag, and may sign.
+    /// Checks that this certificate is a CA that may sign certificates. An X.509 version 1
+    /// certificate has no CA flag, and is allowed to sign.
     pub(super) fn check_may_sign(&self) -> Result<(), &'static str> {
         if self.x509.version() == X509Version::V3 && !self.is_ca() {
             return Err("it lacks basicConstraints=CA:TRUE");
@@ -116,8 +118,9 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Checks the tags outside the signed part, whose class `x509-parser` ignores. Otherwise the owner
-/// of a certificate could change its bytes and keep it valid.
+/// Whether the DER tags outside a certificate's signed part are exactly the expected ones.
+/// `x509-parser` ignores their tag class, so the owner of a certificate could otherwise change its
+/// bytes and keep it valid.
 fn has_exact_envelope(der: &[u8], signed: &[u8]) -> bool {
     let rest = Any::from_der(der).ok().and_then(|(_, outer)| outer.data.strip_prefix(signed));
     let Some(rest) = rest else { return false };
