@@ -33,7 +33,7 @@ const LEAF: u8 = 2;
 /// The minimum bytes that a row occupies in a bbolt file, besides its key and value.
 const ELEMENT_BYTES: usize = 16;
 
-/// An item read from a bbolt file. A bucket contains all items up to its `End`.
+/// An item read from a bbolt file. All items between a `Bucket` and its `End` are in that bucket.
 #[derive(Debug, PartialEq)]
 enum BoltItem {
     Bucket(Vec<u8>),

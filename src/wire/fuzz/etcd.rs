@@ -41,7 +41,8 @@ fn member(id: u64) -> pb::Member {
     pb::Member { id, peer_ur_ls: vec![format!("http://{id}")], ..pb::Member::default() }
 }
 
-/// Bootstraps one of two members, in the compatible phase. Its store is at index 2, term 1.
+/// Creates the in-memory engines of one member of a two-member cluster that still uses etcd's entry
+/// format (the compatible phase of a migration). Its store is at index 2, term 1.
 fn bootstrapped_engines() -> Engines {
     let (engines, members) = (empty_engines(), vec![member(1), member(2)]);
     let genesis = Genesis { cluster: CLUSTER, members, index: LogIndex(2), term: Term(1) };
@@ -60,8 +61,9 @@ fn open_store() -> Store {
     Store::open(engine, &store::Options::default()).expect("it was just written")
 }
 
-/// Takes over an etcd WAL. After the first byte, each record is its kind, its length and its data.
-/// After a successful takeover, the member must start, and must convert back to etcd's format.
+/// Runs the `wal` fuzz target, which imports the input as an etcd WAL. After the first byte, each
+/// record is its kind, its length and its data. After a successful import, the member must start,
+/// and must convert back to etcd's format.
 pub(super) fn wal(data: &[u8]) {
     let Some((mode, mut rest)) = data.split_first() else { return };
     let mut wal = rest.to_vec();
@@ -119,7 +121,8 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
     vec![framed, [&[0], &files().wal[..]].concat()]
 }
 
-/// Reads a `.snap` file, or the v2 store in it. A readable input must survive a round trip.
+/// Runs the `snap` fuzz target, which parses an etcd `.snap` file, or the v2 store JSON in it. A
+/// readable input must survive a round trip.
 pub(super) fn snap(data: &[u8]) {
     let file = match data {
         [] => return,
@@ -141,7 +144,8 @@ pub(super) fn snap_seeds() -> Vec<Vec<u8>> {
     vec![[&[0], &files().snap.unwrap_or_default()[..]].concat(), [&[1], &json[..]].concat()]
 }
 
-/// Applies a raft entry in etcd's format. An entry that passes `is_readable` must not panic.
+/// Runs the `entry` fuzz target, which applies a raft entry in etcd's format. An entry that passes
+/// `is_readable` must not panic.
 pub(super) fn entry(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
     if is_etcd_entry(&data) && is_readable(&data) {
@@ -184,9 +188,9 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
     requests.into_iter().map(entry).chain([v2.encode_to_vec()]).collect()
 }
 
-/// Imports the body of a snapshot between members. If the first byte is zero, kat's row stream
-/// follows; otherwise a length-prefixed raft snapshot and an etcd database. An imported store must
-/// open.
+/// Runs the `snapshot` fuzz target, which imports the body of a snapshot transfer between members.
+/// If the first byte is zero, kat's row stream follows; otherwise a length-prefixed raft snapshot
+/// and an etcd database. An imported store must open.
 pub(super) fn snapshot(data: &[u8]) {
     let engine = Arc::new(Memory::new(ENGINE));
     let imported = match data {
@@ -216,7 +220,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     vec![stream, split_stream(), message, whole]
 }
 
-/// Returns the input for a stream with a compressed value.
+/// Returns a seed input for the `snapshot` target: a row stream that contains a compressed value.
 fn split_stream() -> Vec<u8> {
     let (version, format) = ("3.7.0".to_owned(), store::FORMAT);
     let raise = log::ClusterVersion { version, format, writer: "fuzz".to_owned() };

@@ -6,7 +6,8 @@ use tonic::Code;
 
 use crate::api::fuzz as api;
 
-/// Passes a request to the gateway, and its messages to their method.
+/// Runs the `json` fuzz target: passes the input to the JSON gateway as a request, and checks that
+/// the gRPC method can decode each resulting message.
 pub(super) fn run(data: &[u8]) {
     let line = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
     let (path, body) = (&data[..line], data.get(line + 1..).unwrap_or_default());

@@ -61,7 +61,8 @@ impl Server {
         Store::open(engine, &Options::default()).expect("what a store wrote it can read")
     }
 
-    /// Decodes and executes one call, unless the API rejects it.
+    /// Decodes and executes one gRPC call, unless the API rejects it. `call` holds the method
+    /// number and flags; the body `bytes` arrives in two chunks, split at offset `cut`.
     fn execute(&mut self, call: u8, cut: usize, bytes: &[u8]) {
         let mut body = Vec::new();
         if call & FRAMED != 0 {
@@ -151,7 +152,8 @@ fn execute_read(reader: &Reader, caller: &Caller, wish: DecodedCall) {
     }
 }
 
-/// Reads a range as a message and as rows, and checks that both agree.
+/// Executes a range request both as one `RangeResponse` and as incrementally encoded rows, and
+/// checks that the results are equal.
 fn range(reader: &Reader, request: &pb::RangeRequest) {
     let answer = reader.range(request);
     if let Ok(answer) = &answer {

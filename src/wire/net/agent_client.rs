@@ -12,7 +12,7 @@ use super::client::{Client, LONG_RESPONSE_BYTES_MAX, request};
 use super::respond::JSON;
 use super::tls::ClientTls;
 
-/// An HTTPS client for the JSON routes of other nodes' agents.
+/// An HTTPS client for the JSON endpoints that the kat agent serves on other nodes.
 pub struct AgentClient(Client);
 
 impl AgentClient {
@@ -21,11 +21,11 @@ impl AgentClient {
         AgentClient(Client::new(Some(tls), None))
     }
 
-    /// POSTs `body` to a route, or GETs the route if there is no body. The whole response must
-    /// arrive within the timeout `patience`.
+    /// POSTs `body` to `path` at `url`, or sends a GET if there is no body. Returns the status and
+    /// the response body, which must arrive within the timeout `patience`.
     ///
     /// # Errors
-    /// The server is unreachable, fails TLS verification, or does not respond.
+    /// Fails if the server is unreachable, fails TLS verification, or does not respond in time.
     pub async fn ask(
         &self,
         url: &str,

@@ -31,8 +31,8 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of idle connections to one member.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// The response size limit for most routes, which return a version or an error text. It is small
-/// because the server may be at any URL that an unknown sender has named.
+/// The response size limit for most peer routes, which return a version or an error text. It is
+/// small because the request may go to any URL that an unknown sender has announced as its own.
 pub(crate) const SHORT_RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// The size limit for large responses from members, such as the member list or a lease's keys.
@@ -61,7 +61,8 @@ impl Pool {
         Arc::new(Pool { connections, is_replaced: watch::Sender::new(false) })
     }
 
-    /// Not inlined, or each crate that awaits [`Client::send`] would compile hyper's client again.
+    /// Starts a request on a pooled connection. It is not inlined, or each crate that awaits
+    /// [`Client::send`] would compile hyper's client again.
     #[inline(never)]
     fn request(&self, request: Request<Body>) -> legacy::ResponseFuture {
         self.connections.request(request)
@@ -94,8 +95,8 @@ impl Client {
         Client { pool: ArcSwap::new(Pool::new(connector.clone())), connector }
     }
 
-    /// Sends all further requests on new connections. Returns when every receiver of
-    /// [`Client::reconnect_signal`] is dropped.
+    /// Replaces the connection pool, so that further requests use new connections. Returns once all
+    /// long-lived streams have left the old pool and dropped their [`Client::reconnect_signal`].
     pub(crate) async fn reconnect(&self) {
         let old = self.pool.swap(Pool::new(self.connector.clone())).is_replaced.clone();
         old.send_replace(true);
@@ -108,7 +109,8 @@ impl Client {
         self.pool.load().is_replaced.subscribe()
     }
 
-    /// Sends a request to a member's route. The response headers must arrive within `patience`.
+    /// Sends a request to `path` at a member's peer URL, and returns the response with its body
+    /// unread. The response headers must arrive within the timeout `patience`.
     pub(crate) async fn send(
         &self,
         peer_url: &str,
@@ -140,8 +142,8 @@ impl Client {
         Ok(response.map(Body::new))
     }
 
-    /// Sends a request and reads a response of at most `SHORT_RESPONSE_BYTES_MAX`, all within
-    /// `patience`.
+    /// Sends a request and reads a response of at most `SHORT_RESPONSE_BYTES_MAX`, all within the
+    /// timeout `patience`.
     pub(crate) async fn exchange_short(
         &self,
         peer_url: &str,
@@ -153,7 +155,8 @@ impl Client {
         self.exchange(peer_url, path, (request, body), patience, SHORT_RESPONSE_BYTES_MAX).await
     }
 
-    /// Sends a request and reads a response of at most `bytes_max`, all within `patience`.
+    /// Sends a request and reads a response of at most `bytes_max`, all within the timeout
+    /// `patience`.
     pub(crate) async fn exchange(
         &self,
         peer_url: &str,

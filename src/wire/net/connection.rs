@@ -22,7 +22,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The credentials with which a client authenticates, apart from its TLS certificate.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Login {
-    /// No login.
+    /// No credentials: calls are sent without an auth token.
     #[default]
     None,
     /// A user and password, which are exchanged for an auth token.
@@ -36,7 +36,8 @@ pub enum Login {
     Token(String),
 }
 
-/// A gRPC connection to one client URL. It connects on its first call, on that call's runtime.
+/// A gRPC connection to one member's client URL, with an optional login. It connects lazily, on the
+/// tokio runtime of its first call.
 pub struct Connection {
     /// The client URL.
     pub url: String,
@@ -88,7 +89,8 @@ impl Connection {
         })
     }
 
-    /// Makes a server-streaming call. It does not log in, so another call must just have done so.
+    /// Makes a server-streaming gRPC call with the cached auth token. It never logs in, so the
+    /// caller must first make a unary call that does.
     pub async fn stream<Q, A>(
         &self,
         method: &'static str,
@@ -107,7 +109,8 @@ impl Connection {
         Ok(response.await?.into_inner())
     }
 
-    /// Copies the auth token from a connection to another member, unless this connection has one.
+    /// Copies the auth token of `other`, a connection to another member, unless this connection
+    /// already has a token.
     pub fn share_token(&self, other: &Connection) {
         let token = other.token.lock().clone();
         let mut own = self.token.lock();
@@ -201,7 +204,8 @@ pub fn is_denied(why: &Status) -> bool {
         || is(why, refusals::USER_NOT_FOUND)
 }
 
-/// Returns the text of an error, or that of its cause if the connection has failed.
+/// Returns the message of a gRPC status, or that of its innermost source if a transport error
+/// caused it.
 pub fn cause(why: &Status) -> String {
     causes(why).skip(1).last().map_or_else(|| why.message().to_owned(), ToString::to_string)
 }

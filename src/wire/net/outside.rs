@@ -36,10 +36,11 @@ use kat_proto::report::causes;
 /// megabytes, and sending those over a slow uplink would look like a stalled connection.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// How long a connection may make no progress while parallel connections saturate the link.
+/// How long a connection may go without a read or write while this client's other connections are
+/// active, and may be saturating the link.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The `User-Agent`. Firewalls refuse requests without one.
+/// The value of the `User-Agent` header. Some firewalls reject requests without that header.
 const AGENT: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP client for servers outside the cluster, with support for proxies.
@@ -67,7 +68,7 @@ pub enum Failure {
     Invalid(String),
 }
 
-/// A connection, which closes when it is dropped.
+/// An HTTP/1.1 connection to an external server or proxy. Dropping it closes the connection.
 struct Connection {
     sender: SendRequest<Body>,
     _task: AbortOnDropHandle<hyper::Result<()>>,
@@ -84,11 +85,12 @@ impl ExternalClient {
         ExternalClient { tls, proxies, moved, idle: Mutex::default() }
     }
 
-    /// Sends a request that has the header `host`, and reads a response of at most 100 MiB. The
-    /// timeouts limit the time without progress, before and after the connection is open.
+    /// Sends a request, which must have a `host` header, and reads a response of at most 100 MiB.
+    /// Both timeouts limit the time without a read or write on the socket: `connect_timeout` while
+    /// connecting, and `timeout` afterwards.
     ///
     /// # Errors
-    /// There is no complete response.
+    /// Fails if no complete response arrives.
     pub async fn send(
         &self,
         mut request: Request<Bytes>,
@@ -236,7 +238,8 @@ impl Progress {
         self.0.iter().for_each(|moved| *moved.lock() = Instant::now());
     }
 
-    /// Runs `work`, and fails it if the connection makes no progress for too long.
+    /// Runs `work`, and fails it if the connection has no read or write for `timeout`. While other
+    /// connections are active, the limit extends up to `STARVATION_TIMEOUT`.
     async fn with_stall_timeout<T>(
         &self,
         server: &Origin,

@@ -11,7 +11,8 @@ use http::{HeaderValue, Uri};
 
 use super::connector::host_and_port;
 
-/// The hosts that never use a proxy: this machine, metadata services and container agents.
+/// The hosts that are never reached through an HTTP proxy, in `NO_PROXY` syntax: loopback, and the
+/// link-local addresses of cloud metadata services and container agents.
 const ALWAYS_DIRECT: &str =
     "localhost,127.0.0.0/8,0.0.0.0,::1,169.254.0.0/16,fe80::/10,fd00:ec2::/32";
 
@@ -36,7 +37,8 @@ pub(super) struct Origin {
 }
 
 impl Proxies {
-    /// Reads the variables, in upper or else in lower case. `direct` extends `NO_PROXY`.
+    /// Reads `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` through the lookup function `variable`, in
+    /// upper or else in lower case. The hosts in `direct` are added to `NO_PROXY`.
     pub fn new(variable: impl Fn(&str) -> Option<String>, direct: &[String]) -> Proxies {
         let either = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
         let listed = either("NO_PROXY").unwrap_or_default();

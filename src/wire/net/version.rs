@@ -7,8 +7,8 @@ use http::header::{HeaderMap, HeaderName};
 /// The version of etcd whose API is served, as clients see it.
 pub const ETCD_VERSION: &str = "3.7.5";
 
-/// The header with the sender's version of kat. Stock etcd does not send it, and cannot apply kat's
-/// log entries.
+/// The header with the sender's kat version. Its absence indicates stock (unmodified) etcd, which
+/// cannot apply kat's log entries.
 pub(crate) const KAT_VERSION_HEADER: HeaderName = HeaderName::from_static("x-kat-version");
 
 /// Whether the sender of these headers runs kat.
@@ -42,7 +42,8 @@ impl Version {
         is_whole.then_some(Version { major, minor })
     }
 
-    /// The version to which a cluster of this version can be downgraded.
+    /// Returns the previous minor version, to which a cluster of this version can be downgraded;
+    /// `None` if the minor number is 0.
     #[must_use]
     pub fn before(self) -> Option<Version> {
         Some(Version { minor: self.minor.checked_sub(1)?, ..self })

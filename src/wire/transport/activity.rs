@@ -14,10 +14,10 @@ use kat_proto::ids::MemberId;
 /// The minimum interval between warnings about an unreachable member.
 const LOG_EVERY: Duration = Duration::from_secs(30);
 
-/// The state of the connections to a member.
+/// Tracks whether a peer is connected (*active*), and since when.
 ///
-/// As in etcd, a connection that ends does not make a member inactive, but one that breaks
-/// or cannot be opened does.
+/// As in etcd, a connection that closes normally does not make the peer inactive, but one that
+/// breaks or cannot be opened does.
 pub(super) struct Activity {
     metrics: Arc<Metrics>,
     /// The IDs of this member and of the peer, as metric labels.
@@ -50,9 +50,9 @@ impl Activity {
         self.state.lock().since
     }
 
-    /// Returns since when the peer is connected, counted from the peer's own connection to this
-    /// member if that came shortly before, as in etcd. A new member can be ready before this member
-    /// has retried its connection.
+    /// Returns since when the peer is connected; `None` if it is not. As in etcd, the peer's
+    /// inbound stream counts as the start if it opened shortly before this member's connection: a
+    /// new member can be ready before this member has retried connecting.
     pub(super) fn since_either(&self) -> Option<Instant> {
         let since = self.since()?;
         let called = self.called.lock().filter(|called| since < *called + PEER_IDLE_TIMEOUT);

@@ -32,15 +32,17 @@ use kat_core::store::Reader;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId};
 
-/// The route on which a member reports its [`Summary`].
+/// The peer route on which a member reports its member list, leases and auth state ([`Summary`]).
 pub(super) const SUMMARY_PATH: &str = "/kat/migration/summary";
 
-/// The number of rounds that must all find a difference, and the pause between rounds.
+/// The number of comparison rounds that must all find a difference between two members before it is
+/// reported, and the pause between rounds.
 const ROUNDS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(1);
-/// The timeout for a member to catch up and report its summary.
+/// The timeout for another member to apply the committed entries and return its state summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay that lets a follower apply the entries that this member has applied.
+/// How long this member waits before it queries another member's state, so that the other member
+/// can apply the same entries.
 const APPLY_DELAY: Duration = Duration::from_millis(250);
 /// The most leases that one comparison queries on a stock etcd member; each costs a request.
 const SAMPLED_LEASES_MAX: usize = 64;
@@ -59,7 +61,8 @@ struct Summary {
     auth_checksum: u32,
 }
 
-/// The parts of its state that another member has reported.
+/// The member list, leases and auth state that another member has reported. A part that the member
+/// cannot report is empty or `None`.
 #[derive(Default)]
 struct PeerSummary {
     members: Vec<Member>,
@@ -123,7 +126,8 @@ impl Summary {
         Summary { members: reader.members(), leases, auth_revision, auth_checksum: sum }
     }
 
-    /// Reads a state that includes every write acknowledged before the call.
+    /// Summarises this member's state after a linearizable read barrier, so that it includes every
+    /// write that was acknowledged before the call.
     async fn read(replica: &Replica) -> Result<Summary, Status> {
         replica.linearize().await.map_err(|why| Status::unavailable(why.to_string()))?;
         let reader = replica.reader().clone();
@@ -167,10 +171,10 @@ fn differences(before: &Summary, seen: &PeerSummary, after: &Summary) -> BTreeSe
 
 impl Transport {
     /// Compares another member's member list, leases and users with this member's. Returns the
-    /// first lasting difference, if any.
+    /// first difference that persists through all comparison rounds, if any.
     ///
     /// # Errors
-    /// The other member does not answer, or is not known to have caught up.
+    /// Fails if the other member does not answer, or is not known to have applied the same entries.
     #[doc(hidden)]
     pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
         let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
@@ -198,7 +202,8 @@ impl Transport {
         Ok(lasting.first().copied())
     }
 
-    /// Exports the number of members in which a comparison has found a difference.
+    /// Sets the gauge `kat_migration_differing_members`: the number of members whose member list,
+    /// leases or users differ from this member's.
     #[doc(hidden)]
     pub fn set_differing_members(&self, count: usize) {
         if let Ok(local) = self.attached() {
@@ -233,8 +238,8 @@ impl Transport {
         })
     }
 
-    /// Queries the state of a stock etcd member. Fails unless that member is the leader, or is
-    /// known to have the entries up to `applied`.
+    /// Queries the member list, the auth revision and the given `leases` of a stock etcd member.
+    /// Fails unless that member is the leader, or is known to have the log entries up to `applied`.
     async fn ask_stock(
         &self,
         replica: &Replica,
@@ -270,8 +275,8 @@ fn not_caught_up() -> Status {
     Status::unavailable("it is not known to have caught up")
 }
 
-/// Returns the IDs of the leases to query on a stock member: those that differed in the last round,
-/// or else a sample that rotates with the applied index.
+/// Returns the IDs of the leases to query on a stock etcd member: those that differed in the
+/// previous round (`doubts`), or else a sample that rotates with the applied index.
 fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Vec<i64> {
     if !doubts.is_empty() {
         let lease = |it: &Difference| if let Difference::Lease(id) = it { Some(*id) } else { None };
@@ -288,8 +293,9 @@ fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Ve
         .collect()
 }
 
-/// Reads the auth revision from a stock member's metrics, if that member has reached `applied`. A
-/// client URL such as `localhost` may lead to another server, so the metrics must name the member.
+/// Parses the auth revision from a stock etcd member's `/metrics` text; `None` unless that member
+/// has applied the index `applied`. A client URL such as `localhost` may lead to another server, so
+/// the metrics must also carry the member ID `id`.
 fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> {
     let number = |name: &str| {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
@@ -301,7 +307,7 @@ fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> 
     number("etcd_debugging_auth_revision")
 }
 
-/// Serves [`SUMMARY_PATH`].
+/// Serves [`SUMMARY_PATH`]: returns this member's member list, leases and auth state as protobuf.
 pub(super) async fn serve_summary(
     State(transport): State<Transport>,
 ) -> Result<Response, PeerError> {

@@ -55,8 +55,8 @@ pub struct Versions {
     /// The etcd version of the member itself.
     #[serde(rename = "etcdserver")]
     pub server: String,
-    /// The cluster version. Outside the compatible phase, kat prefixes it with `kat ` so that stock
-    /// etcd cannot join.
+    /// The cluster version. Unless a migration from etcd is unfinished, kat prefixes it with `kat
+    /// `, so that stock etcd cannot parse it and refuses to join.
     #[serde(rename = "etcdcluster")]
     pub cluster: String,
     /// The newest storage format of entries and rows that the member supports; `None` for etcd.
@@ -114,12 +114,13 @@ impl Transport {
     /// Renews a lease on the raft leader. Returns its TTL in seconds, or 0 if it does not exist.
     ///
     /// # Errors
-    /// The member does not answer, or does not lead.
+    /// Fails if `leader` does not answer, or is no longer the raft leader.
     pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
         self.renew_lease_as(leader, id, None).await
     }
 
-    /// Renews a lease on the raft leader, which first checks the permissions of the user, if any.
+    /// Renews a lease on the raft leader, and returns its TTL in seconds, or 0 if it does not
+    /// exist. If `user` is given, the leader first checks that user's permissions.
     pub(crate) async fn renew_lease_as(
         &self,
         leader: MemberId,
@@ -135,10 +136,11 @@ impl Transport {
         Ok(decode_lease(&answer, ttl)?.unwrap_or(0))
     }
 
-    /// Asks the raft leader how long a lease has left; `None` if there is no such lease.
+    /// Asks the raft leader for a lease's remaining TTL, and for its attached keys if `keys` is
+    /// set. Returns `None` if there is no such lease.
     ///
     /// # Errors
-    /// The member does not answer, or does not lead.
+    /// Fails if `leader` does not answer, or is no longer the raft leader.
     pub async fn lease_time_to_live(
         &self,
         leader: MemberId,
@@ -155,7 +157,7 @@ impl Transport {
     /// Returns the new member list.
     ///
     /// # Errors
-    /// The member does not answer, does not lead, or refuses.
+    /// Fails if `leader` does not answer, is no longer the raft leader, or rejects the promotion.
     pub async fn promote(
         &self,
         leader: MemberId,
@@ -187,7 +189,7 @@ impl Transport {
     /// Fetches the member list from the first of these peer URLs that responds.
     ///
     /// # Errors
-    /// No URL responds. If the responding member runs stock etcd, the code is `FailedPrecondition`.
+    /// Fails if no URL responds, and with `FailedPrecondition` if the responder runs stock etcd.
     pub async fn members(&self, urls: &[String]) -> Result<MemberList, Status> {
         match self.members_and_program(urls).await? {
             (_, Program::Stock(_)) => Err(Status::failed_precondition("it runs stock etcd")),
@@ -199,7 +201,7 @@ impl Transport {
     /// member runs kat or stock etcd.
     ///
     /// # Errors
-    /// No URL responds.
+    /// Fails if no URL responds.
     #[doc(hidden)]
     pub async fn members_and_program(
         &self,
@@ -217,7 +219,7 @@ impl Transport {
     /// Fetches `/version` from the first of these peer URLs that responds.
     ///
     /// # Errors
-    /// No URL responds.
+    /// Fails if no URL responds.
     pub async fn version(&self, urls: &[String]) -> Result<Versions, Status> {
         let answer = self.get(urls, "/version").await?;
         serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))
@@ -227,7 +229,7 @@ impl Transport {
     /// member has no such route.
     ///
     /// # Errors
-    /// The member does not answer, or refuses.
+    /// Fails if the member does not answer, or responds with another error status.
     pub async fn page(&self, of: MemberId, path: &str) -> Result<Option<Bytes>, Status> {
         let head = || request(Method::GET);
         let answer = self.try_urls(&self.urls(of)?, path, head, Bytes::new(), CALL_TIMEOUT).await?;
@@ -242,8 +244,8 @@ impl Transport {
     /// cluster, which may have the address of a former member, rejects the request.
     ///
     /// # Errors
-    /// The member does not respond, rejects the request, has not reached the revision, or has
-    /// compacted it.
+    /// Fails if the member does not respond, rejects the request, has not reached the revision, or
+    /// has compacted it.
     pub async fn hash_kv(
         &self,
         cluster: ClusterId,
@@ -284,9 +286,9 @@ impl Transport {
         })
     }
 
-    /// POSTs a client's call to a member once a permit of `turns` is free. A separate task waits
-    /// for the permit and holds it, because the caller is not polled while its client reads no
-    /// responses.
+    /// Forwards a client's call to member `to` as a protobuf POST, once the semaphore `turns` has a
+    /// free permit. A separate task waits for the permit and holds it, because the calling future
+    /// is not polled while its client reads no responses.
     async fn post(
         &self,
         to: MemberId,

@@ -39,7 +39,7 @@ pub(super) enum Channel {
 }
 
 impl Channel {
-    /// Returns the stream's name in its URL path.
+    /// Returns the stream's name in the URL path `/raft/stream/NAME/ID`, as in etcd.
     pub(super) fn name(self) -> &'static str {
         match self {
             Channel::Messages => "message",
@@ -147,7 +147,7 @@ impl Decoder {
     /// Reads the next raft message, skipping keep-alives. Returns it with its size in bytes.
     ///
     /// # Errors
-    /// The stream ends, times out, or is malformed.
+    /// Fails if the stream ends, times out, or is malformed.
     pub(super) async fn next(&mut self) -> io::Result<(Message, usize)> {
         loop {
             let kind = match self.channel {
@@ -167,7 +167,8 @@ impl Decoder {
         }
     }
 
-    /// Reads an append in the short form 1, which continues the previous append.
+    /// Reads an append in the short encoding, which has only entries and a commit index; the other
+    /// fields follow from the previous append. Returns the message and its size in bytes.
     async fn entries(&mut self) -> io::Result<(Message, usize)> {
         let count = self.input.read_u64().await?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -197,7 +198,7 @@ impl Decoder {
 /// Reads a length-prefixed protobuf message, and returns it with its length in bytes.
 ///
 /// # Errors
-/// The message is larger than `bytes_max`, or malformed.
+/// Fails if the message is larger than `bytes_max`, truncated or malformed.
 pub(super) async fn read_prefixed<M: prost::Message + Default>(
     input: &mut BodyReader,
     bytes_max: u64,

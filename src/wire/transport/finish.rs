@@ -29,30 +29,32 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
-/// The route on which another member asks the leader to finish the migration.
+/// The peer route on which another member asks the leader to finish the migration from etcd.
 pub(super) const FINISH_PATH: &str = "/kat/migration/finish";
-/// The route that makes a member record durably that it may not go back to etcd.
+/// The peer route that makes a member record durably that it can no longer be rolled back to etcd.
 pub(super) const CLOSE_WAY_BACK_PATH: &str = "/kat/migration/close";
-/// The route on which a member reports whether it can still go back to etcd.
+/// The peer route on which a member reports whether it can still be rolled back to etcd.
 pub(super) const WAY_BACK_PATH: &str = "/kat/migration/way-back";
 
-/// The timeout for all steps of finishing, in which each member reads its whole store.
+/// The timeout for the leader to finish a migration from etcd. It is long because each member
+/// hashes its whole store.
 const FINISH_WITHIN: Duration = Duration::from_secs(180);
 /// The timeout for a member to record that it may not go back to etcd, which writes one row.
 const CLOSE_WITHIN: Duration = Duration::from_secs(10);
-/// How long a lagging member has to reach the compared revision, and this member to apply the entry
-/// that finishes the migration.
+/// How long a lagging member may take to reach the revision at which the stores are compared. It
+/// also limits this member's wait to apply the entry that finishes the migration.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 /// The timeout for a member to report whether it can still go back to etcd.
 const REPORT_WITHIN: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 impl Transport {
-    /// Asks the leader to finish the migration, and waits until this member has applied that.
+    /// Asks the leader to finish the migration from etcd, and waits until this member has applied
+    /// the entry that finishes it.
     ///
     /// # Errors
-    /// `FailedPrecondition` if a member prevents it, and `Unavailable` if the call may succeed
-    /// when it is repeated.
+    /// Fails with `FailedPrecondition` if a member runs stock etcd, is down or has different data,
+    /// and with `Unavailable` if a retry may succeed.
     pub(crate) async fn finish_migration(&self) -> Result<(), Status> {
         let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let Err(why) = self.finish_through_leader(&local).await else { return Ok(()) };
@@ -60,7 +62,8 @@ impl Transport {
         Err(Status::new(why.code(), format!("{}. {ways_back}", why.message())))
     }
 
-    /// Describes which members can still go back to etcd.
+    /// Asks all members whether they can still be rolled back to etcd, and formats the answers for
+    /// an error message.
     async fn ways_back(&self, local: &LocalMember) -> String {
         let is_open = async |member: &Member| match MemberId(member.id) {
             id if id == local.id() => Some(!local.replica.is_way_back_closed()),
@@ -183,7 +186,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Calls [`FINISH_PATH`] or [`CLOSE_WAY_BACK_PATH`] of a member.
+    /// POSTs to [`FINISH_PATH`] or [`CLOSE_WAY_BACK_PATH`] on member `to` with the timeout `limit`,
+    /// and converts an HTTP error into a gRPC status.
     async fn call(&self, to: MemberId, path: &'static str, limit: Duration) -> Result<(), Status> {
         let answer = self.post_as_member(to, path, limit).await?;
         match answer.status {
@@ -193,7 +197,8 @@ impl Transport {
         }
     }
 
-    /// POSTs an empty request to a kat-specific route of a member, with the proof of membership.
+    /// POSTs an empty request to a kat-specific route of member `to`, with this member's secret as
+    /// proof that it belongs to the cluster. `limit` is the timeout.
     pub(super) async fn post_as_member(
         &self,
         to: MemberId,
@@ -212,7 +217,8 @@ impl Transport {
     }
 }
 
-/// Groups members by whether they can still go back to etcd; `None` means no answer.
+/// Formats the members in groups, by whether they can still be rolled back to etcd. `None` marks a
+/// member that did not answer.
 fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
     let group = |(title, is_open): (&str, Option<bool>)| {
         let those = members.iter().filter(|(_, answer)| *answer == is_open);
@@ -228,7 +234,7 @@ fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
     groups.into_iter().filter_map(group).collect::<Vec<_>>().join(" ")
 }
 
-/// Serves [`FINISH_PATH`].
+/// Serves [`FINISH_PATH`]: finishes the migration from etcd, if this member is the raft leader.
 pub(super) async fn serve_finish(
     State(transport): State<Transport>,
 ) -> Result<StatusCode, PeerError> {
@@ -239,7 +245,7 @@ pub(super) async fn serve_finish(
     })
 }
 
-/// Serves [`CLOSE_WAY_BACK_PATH`].
+/// Serves [`CLOSE_WAY_BACK_PATH`]: records durably that this member cannot be rolled back to etcd.
 pub(super) async fn serve_close(
     State(transport): State<Transport>,
 ) -> Result<StatusCode, PeerError> {
@@ -247,7 +253,7 @@ pub(super) async fn serve_close(
     respond(close(replica).await)
 }
 
-/// Serves [`WAY_BACK_PATH`].
+/// Serves [`WAY_BACK_PATH`]: responds with `true` if this member can still be rolled back to etcd.
 pub(super) async fn serve_way_back(
     State(transport): State<Transport>,
 ) -> Result<String, PeerError> {

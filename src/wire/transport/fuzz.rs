@@ -18,7 +18,7 @@ use kat_proto::kat::peer::{Entry, Message, MessageType};
 const FROM: MemberId = MemberId(2);
 const TO: MemberId = MemberId(1);
 
-/// Decodes any bytes as a stream.
+/// Runs the `peer` fuzz target: decodes arbitrary bytes as a stream of raft messages.
 pub(crate) fn run(input: &[u8]) {
     let Some((first, bytes)) = input.split_first() else { return };
     let channel = if first & 1 == 0 { Channel::Messages } else { Channel::Appends };
@@ -29,7 +29,8 @@ pub(crate) fn run(input: &[u8]) {
     assert_eq!(decode(channel, bytes, usize::MAX), messages, "the chunks make no difference");
 }
 
-/// Returns appends in both forms, a proposal and heartbeats, on each channel.
+/// Returns the seed inputs for both raft streams: full and short appends, a proposal, and
+/// keep-alives.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: MessageType, index: u64| {
         let data = Bytes::from_static(b"put");

@@ -19,15 +19,18 @@ use kat_proto::ids::MemberId;
 
 const HEADER: HeaderName = HeaderName::from_static("x-kat-history");
 
-/// The reason for refusing a member with another history.
+/// The error text for a peer whose cluster has the same ID but began from different data, so that
+/// the two history fingerprints conflict.
 pub(crate) const OTHER_HISTORY: &str =
     "the members have the same cluster ID, but not the same history";
 
-/// The members whose last response named a history that conflicts with this member's.
+/// The peers whose last response carried a history fingerprint (the origin of the cluster's data)
+/// that conflicts with this member's.
 #[derive(Default)]
 pub(crate) struct ConflictingHistories(Mutex<BTreeMap<MemberId, History>>);
 
-/// Adds the header `x-kat-history`, with this member's history, to a request or a response.
+/// Adds the header `x-kat-history` to a request or a response. It carries this member's history
+/// fingerprint, which identifies the data that its cluster began with.
 pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
     if let Some(History { revision, checksum, run }) = replica.history() {
         let value = HeaderValue::try_from(format!("{revision} {checksum:x} {run:x}"));
@@ -42,8 +45,8 @@ pub(super) fn parse(headers: &HeaderMap) -> Option<History> {
     Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })
 }
 
-/// Rejects a request whose history conflicts with this member's. A new member adopts the history of
-/// its leader.
+/// Rejects a request whose history fingerprint (the origin of the sender's data) conflicts with
+/// this member's. A new member adopts the fingerprint of its raft leader.
 pub(crate) async fn check_request(
     replica: &Replica,
     headers: &HeaderMap,
@@ -63,7 +66,8 @@ pub(crate) async fn check_request(
 }
 
 impl ConflictingHistories {
-    /// Rejects a peer's response if its history conflicts, and records the result.
+    /// Rejects a peer's response if its history fingerprint conflicts with this member's, and
+    /// records whether that peer conflicts.
     pub(crate) fn check_response(
         &self,
         replica: &Replica,
@@ -85,8 +89,8 @@ impl ConflictingHistories {
         Err(OTHER_HISTORY)
     }
 
-    /// Returns a description of the conflict if the voters that may share this member's history are
-    /// too few for a quorum; otherwise `None`.
+    /// Returns a description of the conflict if so many voters have a conflicting history
+    /// fingerprint that the remaining voters cannot form a quorum; otherwise `None`.
     pub(crate) fn describe_if_outvoted(&self, replica: &Replica) -> Option<String> {
         let differing = self.0.lock().clone();
         let (own, voters) = (replica.history()?, replica.reader().voters());

@@ -21,10 +21,10 @@ pub(super) const VERSION_HEADER: HeaderName = HeaderName::from_static("x-server-
 /// The header with the oldest etcd version that the sender works with.
 const MIN_VERSION_HEADER: HeaderName = HeaderName::from_static("x-min-cluster-version");
 
-/// The header that describes the sending [`Process`].
+/// The header with the sender's random process number, raft term and last log index ([`Process`]).
 pub(super) const PROCESS_HEADER: HeaderName = HeaderName::from_static("x-kat-process");
 
-/// The header with the index of the last log entry that a member list reflects.
+/// The header of a `/members` response with the applied log index that the member list reflects.
 pub(super) const APPLIED_INDEX_HEADER: HeaderName = HeaderName::from_static("x-kat-applied");
 
 /// The header with a snapshot's estimated size in bytes. The exact size is known only at its end.
@@ -32,8 +32,8 @@ pub(super) const STORE_BYTES_HEADER: HeaderName = HeaderName::from_static("x-kat
 /// The header with the disk space that a snapshot needs, in bytes, with its values compressed.
 pub(super) const DISK_BYTES_HEADER: HeaderName = HeaderName::from_static("x-kat-disk-bytes");
 
-/// The header of a rejection that names the requester's cluster ID. It means that `kat-agent
-/// recover` has turned the responding member into a new cluster, without the requester.
+/// The header of an error response that tells the requester that `kat-agent recover` has turned the
+/// responding member into a new cluster. Its value is the old cluster ID, which the requester has.
 pub(super) const RECOVERED_FROM_HEADER: HeaderName =
     HeaderName::from_static("x-kat-recovered-from");
 
@@ -43,7 +43,8 @@ const OLDEST_VERSION: &str = "3.0.0";
 /// This program's kat version, as a header value.
 pub(super) const KAT_VERSION: HeaderValue = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
 
-/// The reasons for rejecting a request. Other members match on these exact texts.
+/// The error texts for a peer request with the wrong version, cluster ID or recipient. Other
+/// members match on these exact texts.
 pub(super) const OTHER_VERSION: &str = "incompatible version";
 pub(super) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 pub(super) const OTHER_MEMBER: &str = "to field mismatch";

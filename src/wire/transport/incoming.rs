@@ -140,7 +140,9 @@ async fn open(local: &LocalMember, from: &Sender, url: &str, channel: Channel) -
     Err(io::Error::other(format!("{url} refuses a stream: {refusal}")))
 }
 
-/// Describes why a peer rejected a stream, and checks whether the response excludes this member.
+/// Returns the status and error text with which a peer has rejected a stream request. If the
+/// response says that this member is removed, copied or outdated, also signals this process to
+/// exit.
 async fn refusal(local: &LocalMember, url: &str, response: Response<Body>) -> String {
     let (head, body) = response.into_parts();
     let text =

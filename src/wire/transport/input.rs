@@ -17,7 +17,8 @@ pub(super) struct BodyReader {
 }
 
 impl BodyReader {
-    /// Creates a reader that fails if no chunk of the body arrives for `patience`.
+    /// Creates a reader that fails if no chunk of the body arrives within the idle timeout
+    /// `patience`.
     pub(super) fn new(body: axum::body::Body, patience: Duration) -> BodyReader {
         BodyReader { body: body.into_data_stream(), patience, received: BytesMut::new() }
     }
@@ -25,7 +26,7 @@ impl BodyReader {
     /// Reads exactly `size` bytes.
     ///
     /// # Errors
-    /// The body ends early, the connection breaks, or the idle timeout expires.
+    /// Fails if the body ends early, the connection breaks, or the idle timeout expires.
     pub(super) async fn read_exact(&mut self, size: usize) -> io::Result<Bytes> {
         while self.received.len() < size {
             let piece = self.receive().await?.ok_or(io::ErrorKind::UnexpectedEof)?;

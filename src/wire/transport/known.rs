@@ -39,8 +39,8 @@ use kat_core::store::stock::Release;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// The timeout for the process at a peer URL to respond; after it, the URL counts as unserved. The
-/// peer whose request waits for this check gives up after five seconds, and retries.
+/// The timeout for probing which process serves a peer URL; after it, the URL counts as unserved.
+/// It is below the five seconds after which the peer whose request awaits the probe retries.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why the other members reject a process that claims a member's ID.
@@ -56,7 +56,7 @@ pub enum Exclusion {
 }
 
 impl Exclusion {
-    /// Returns the text that members send one another for this exclusion.
+    /// Returns the error text with which members reject a process for this reason.
     pub fn reason(self) -> &'static str {
         match self {
             Exclusion::Removed => super::local::REMOVED,
@@ -71,7 +71,8 @@ impl Exclusion {
         }
     }
 
-    /// Returns the advice for the operator of a drop-in etcd member that is excluded.
+    /// Returns the advice for the operator of a drop-in etcd member that its peers reject for this
+    /// reason.
     pub fn fix(self) -> &'static str {
         match self {
             Exclusion::Removed => {
@@ -97,7 +98,8 @@ impl Exclusion {
     }
 }
 
-/// This member's knowledge of one peer: its program, its process, and what it has acknowledged.
+/// This member's record of one peer: whether it runs kat or stock etcd, which process runs it, and
+/// the highest term and index that it has acknowledged.
 #[derive(Default)]
 pub(super) struct PeerRecord(Mutex<State>);
 
@@ -106,7 +108,7 @@ struct State {
     is_kat: bool,
     /// Whether stock etcd has answered at the peer's URL, and kat has not since.
     is_stock: bool,
-    /// The release with which stock etcd has last answered.
+    /// The etcd release that the peer reported when it last answered as stock etcd.
     release: Option<Release>,
     /// The random number that identifies the process which runs the peer.
     process: Option<u64>,
@@ -116,7 +118,7 @@ struct State {
 }
 
 impl PeerRecord {
-    /// Whether the member is known to run kat. Stock etcd must not get an entry of kat.
+    /// Whether the peer is known to run kat. Only then may it be sent log entries in kat's format.
     pub(super) fn is_kat(&self) -> bool {
         self.0.lock().is_kat
     }
@@ -156,8 +158,9 @@ impl PeerRecord {
         state.promised = state.promised.max((Term(message.term), LogIndex(index)));
     }
 
-    /// Records the append acknowledgement in a message that `process` has POSTed, if raft counts it
-    /// too and the process is the peer's. `own` is this member's raft status.
+    /// Records the append acknowledgement in a POSTed raft message. It counts only if `process` is
+    /// the peer's known process, and if this member (raft status `own`) leads the message's term
+    /// and has the acknowledged entry.
     pub(super) fn record_posted_promise(&self, message: &Message, process: Process, own: &Status) {
         let is_counted = message.r#type() == MessageType::MsgAppendResponse
             && own.is_leader
@@ -178,9 +181,9 @@ impl PeerRecord {
         self.0.lock().process == Some(process.number)
     }
 
-    /// Accepts `process` as the peer from now on, unless its log is outdated. Versions of kat that
-    /// do not name their process are not checked. `has_served` is whether the peer had served
-    /// clients when the process reported its log position.
+    /// Records `process` as the process that runs the peer. Fails with `Outdated` if its log lacks
+    /// votes or entries that the peer has acknowledged, or is empty although the peer has served
+    /// clients (`has_served`). Older kat versions send no `process`, and are not checked.
     pub(super) fn accept(
         &self,
         process: Option<Process>,
@@ -210,7 +213,8 @@ pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) ->
     versions.is_some_and(|versions| versions["katformat"].is_u64())
 }
 
-/// Checks that a request of a member comes from the process that runs it.
+/// Checks that a request in the name of member `id` comes from that member's real process, and not
+/// from a process that runs on a copied or outdated data directory.
 pub(super) async fn admit(
     local: &LocalMember,
     id: MemberId,
@@ -233,8 +237,8 @@ pub(super) async fn admit(
     known.accept(process, has_served)
 }
 
-/// Whether a process has a new or restored log. A restored log has one entry for each member, but
-/// no election has raised its term.
+/// Whether a process's raft log is new, or freshly restored from a snapshot. A restored log has one
+/// entry for each member, but no election has raised its term.
 fn has_empty_log(process: Process) -> bool {
     process.last <= GENESIS.0 || process.term <= GENESIS.1
 }

@@ -30,13 +30,15 @@ pub(super) const PROTOBUF: &str = "application/protobuf";
 /// The response for a lease that does not exist; etcd's text.
 pub(super) const LEASE_NOT_FOUND: &str = "lease not found";
 
-/// `leasepb.LeaseInternalRequest`.
+/// The request body of `/leases/internal`, which asks the leader for a lease's remaining TTL. It
+/// matches etcd's `leasepb.LeaseInternalRequest`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct InternalRequest {
     #[prost(message, optional, tag = "1")]
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveRequest>,
 }
 
+/// The response body of `/leases/internal`, with a lease's remaining TTL. It matches etcd's
 /// `leasepb.LeaseInternalResponse`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct InternalResponse {
@@ -44,8 +46,8 @@ pub(super) struct InternalResponse {
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveResponse>,
 }
 
-/// etcd's `LeaseKeepAliveRequest`, with a field for the leader's permission check. etcd and
-/// kat 0.5.0 ignore it.
+/// The request body of `/leases`: etcd's `LeaseKeepAliveRequest`, with an extra field `user` for
+/// the leader's permission check. etcd and kat 0.5.0 ignore that field.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RenewalRequest {
     #[prost(int64, tag = "1")]
@@ -55,7 +57,7 @@ pub(super) struct RenewalRequest {
     pub(super) user: Option<String>,
 }
 
-/// Renews a lease.
+/// Serves `/leases`: renews a lease on the raft leader, for a client of another member.
 pub(super) async fn renew(
     State(transport): State<Transport>,
     request: Request,
@@ -124,7 +126,8 @@ fn not_found() -> PeerError {
     PeerError::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
 }
 
-/// Maps a failure to etcd's HTTP error, on which the peer retries, perhaps with another leader.
+/// Maps a failed lease operation to etcd's HTTP error, on which the peer retries, perhaps with
+/// another leader. `otherwise` is the HTTP status for all failures except a timeout.
 fn refused(failure: &Failure, otherwise: StatusCode) -> PeerError {
     match failure {
         Failure::Unavailable(Unavailable::TimedOut) => PeerError::new(

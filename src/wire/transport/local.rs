@@ -25,23 +25,25 @@ use kat_proto::kat::peer::Message;
 /// This member's replica, and the state that all its peer connections share.
 pub(super) struct LocalMember {
     pub(super) replica: Replica,
-    /// The random number that identifies this process, and distinguishes it from a copy.
+    /// The random number that identifies this process, so that peers can tell it from a process
+    /// that runs on a copy of the data directory.
     pub(super) number: u64,
     pub(super) client: Arc<Client>,
     pub(super) metrics: Arc<Metrics>,
     /// Set when a peer reports that this process is excluded from the cluster, and must exit.
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
-    /// Set once it was logged that the cluster was recovered without this member.
+    /// Whether this process has logged that `kat-agent recover` made a peer a new cluster without
+    /// it.
     pub(super) is_recovery_logged: AtomicBool,
-    /// The URLs to which members were last found to have moved.
+    /// For each member that has moved, the peer URLs that replace its URLs in the member list.
     pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
     /// The rate-limited log of failed sends to members that are not in the member list yet.
     pub(super) unanswered: FailureLog,
     pub(super) refusals: RefusalLog,
-    /// The rate-limited log of requests from excluded processes. It is separate from `refusals`,
-    /// because such a process sends only one or two requests.
+    /// The rate-limited log of requests from processes with a copied or outdated data directory. It
+    /// is separate from `refusals`, because such a process sends only one or two requests.
     pub(super) exclusions: RefusalLog,
-    /// The members whose history conflicts with this member's.
+    /// The peers whose history fingerprint (the origin of their data) conflicts with this member's.
     pub(super) differing: ConflictingHistories,
     /// The state of incoming snapshots.
     pub(super) arrivals: IncomingSnapshots,
@@ -66,7 +68,8 @@ impl LocalMember {
         self.replica.identity().member
     }
 
-    /// Whether these headers come from stock etcd, and the cluster is in the compatible phase.
+    /// Whether these headers come from stock etcd, and the cluster still admits stock etcd members
+    /// because its migration is unfinished.
     pub(super) fn is_stock(&self, headers: &HeaderMap) -> bool {
         !is_kat(headers) && self.replica.reader().is_compatible()
     }
@@ -128,8 +131,9 @@ impl LocalMember {
         self.metrics.sent_failures.with_label_values(&[to.to_string()]).inc();
     }
 
-    /// Inspects a peer's error response. Excludes this process if the peer reports it as removed,
-    /// copied or outdated. Logs an error if the peer was recovered as a new cluster.
+    /// Inspects a peer's error response. Signals this process to exit if the peer reports that the
+    /// member was removed, or that its data directory is a copy or outdated. Logs an error if
+    /// `kat-agent recover` has made the peer a new cluster.
     pub(super) fn check_refusal(
         &self,
         url: &str,
@@ -165,9 +169,9 @@ impl LocalMember {
         }
     }
 
-    /// Whether the server at `url` may exclude this member, which requires a URL of a listed
-    /// member. An unknown sender has named its own URL, and may be a non-member. Only a new
-    /// learner, which has no member list yet, must trust any URL.
+    /// Whether a rejection from `url` is trusted enough to make this process exit: the URL must
+    /// belong to a member in the member list, because an unknown sender may be a non-member. Only a
+    /// new learner, which has no member list yet, must trust any URL.
     fn may_exclude_us(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
         let relocated = self.relocated.lock();

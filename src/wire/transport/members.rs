@@ -34,7 +34,7 @@ pub(crate) fn encode(members: &[Member]) -> String {
 /// Decodes a member list from etcd's JSON.
 ///
 /// # Errors
-/// The JSON is not a member list.
+/// Fails if the JSON is not a member list.
 pub(super) fn decode(json: &[u8]) -> serde_json::Result<Vec<Member>> {
     let member = |row: Row| Member {
         id: row.id,

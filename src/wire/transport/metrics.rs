@@ -15,13 +15,15 @@ pub(crate) struct Metrics {
     pub(super) sent_bytes: IntCounterVec,
     /// Bytes of messages received.
     pub(super) received_bytes: IntCounterVec,
-    /// Messages and connections that were lost.
+    /// Counts the raft messages that could not be sent to each peer, and the outgoing streams that
+    /// ended.
     pub(super) sent_failures: IntCounterVec,
     /// Messages that could not be read.
     pub(super) received_failures: IntCounterVec,
     /// The smoothed round-trip time to each peer, in seconds.
     pub(super) round_trips: HistogramVec,
-    /// Which members are connected. Label `Local` is this member.
+    /// 1 for each peer that is connected, and otherwise 0. The labels are this member's ID
+    /// (`Local`) and the peer's ID (`Remote`).
     pub(super) active: IntGaugeVec,
     /// Counts how often an active peer has become inactive.
     pub(super) disconnected: IntCounterVec,
@@ -179,7 +181,8 @@ impl Snapshots {
         }
     }
 
-    /// Begins to count a snapshot to or from a member.
+    /// Counts a snapshot transfer to or from `member` as running, until the returned guard is
+    /// dropped.
     pub(super) fn begin(&self, member: &str) -> Transfer<'_> {
         let member = member.to_owned();
         let running = self.running.with_label_values(&[&member]);

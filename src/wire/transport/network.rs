@@ -87,7 +87,8 @@ impl Network for Transport {
         hashed.map_err(|why| why.message().to_owned())
     }
 
-    /// A transfer that breaks off ends the stream early, and the import refuses it.
+    /// Downloads another member's store for a repair, and imports it into the engines `into`. If
+    /// the transfer breaks off, the import rejects the truncated stream.
     async fn fetch(
         &self,
         url: &str,

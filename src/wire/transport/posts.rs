@@ -22,9 +22,9 @@ pub(super) const POST_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of concurrent POST requests to one peer, as in etcd.
 pub(super) const REQUESTS_MAX: usize = 4;
 
-/// The most messages that may queue for POSTing, as in etcd. Each takes a round trip, so messages
-/// can arrive faster than they leave. A longer queue would then delay every message until its
-/// sender has given up, whereas raft recovers from a lost message with the next one.
+/// The most raft messages that may queue for POSTing to one peer, as in etcd. Each POST takes a
+/// round trip, so the queue can grow faster than it drains. A longer queue would then delay every
+/// message until its sender has timed out, whereas raft recovers quickly from a dropped message.
 pub(super) const QUEUED_MESSAGES_MAX: usize = 64;
 
 /// The most bytes of messages that may queue for POSTing to one peer.
@@ -39,8 +39,9 @@ pub(super) fn queue() -> Arc<Queue> {
     })
 }
 
-/// Sends the messages of a queue until it is closed. They may arrive in another order. A message
-/// is never sent twice: it may hold a proposal.
+/// POSTs the raft messages of a queue to peer `to` until the queue is closed. The requests run
+/// concurrently, so messages may be reordered. A failed message is never resent, because it may
+/// hold a proposal that would be applied twice.
 pub(super) async fn send(
     local: Arc<LocalMember>,
     to: MemberId,

@@ -17,15 +17,17 @@ use kat_proto::ids::MemberId;
 /// The interval between probes of a peer, as in etcd.
 const PROBE_EVERY: Duration = Duration::from_secs(4);
 
-/// A probe slower than this is repeated on the open connection, to exclude the handshakes' time.
+/// A peer probe that takes longer than this duration is repeated on the now open connection, so
+/// that the TCP and TLS handshakes do not count as round-trip time.
 const REPROBE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
 /// The clock drift above which a warning is logged, as in etcd. Certificates, and comparing the log
 /// output of members, need clocks that agree; raft does not.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the next value of the smoothed round trip, which begins at zero. A probe has the weight
-/// 1/8, as in TCP and in etcd, whose alerts would otherwise fire for one retransmitted packet.
+/// Returns the exponential moving average of the round-trip time after one more probe. A probe has
+/// the weight 1/8, as in TCP and in etcd, whose alerts would otherwise fire for one retransmitted
+/// packet. The average begins at zero.
 fn smooth(smoothed: Duration, round_trip: Duration) -> Duration {
     (smoothed * 7 + round_trip) / 8
 }

@@ -19,14 +19,15 @@ use super::refused::PeerError;
 use super::transport::Transport;
 use kat_upkeep::hash_of_secret;
 
-/// The route with the hash of a member's secret.
+/// The peer route on which a member publishes the hash of its secret, so that other members can
+/// verify requests that carry the secret.
 pub(super) const PROOF_PATH: &str = "/kat/proof";
 /// The header with the sender's member ID and its secret, separated by a space.
 const SECRET_HEADER: HeaderName = HeaderName::from_static("x-kat-secret");
 /// The timeout for fetching the hash of the sender's secret from the sender's peer URL.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 
-/// Serves [`PROOF_PATH`].
+/// Serves [`PROOF_PATH`]: returns the hash of the secret that authenticates this member's requests.
 pub(super) async fn serve(State(transport): State<Transport>) -> String {
     hash_of_secret(&transport.beacon().secret(PROOF_PATH))
 }
@@ -52,14 +53,16 @@ pub(super) async fn require(
 }
 
 impl Transport {
-    /// Adds this member's secret to a request. The request must go to a URL in the member list.
+    /// Adds this member's secret to a request, as proof of its membership. The caller must send the
+    /// request only to a URL in the member list.
     pub(super) fn prove(&self, request: Builder) -> Builder {
         let Ok(local) = self.attached() else { return request };
         request
             .header(SECRET_HEADER, format!("{} {}", local.id(), self.beacon().secret(PROOF_PATH)))
     }
 
-    /// Returns whether a request with these headers comes from a member in the list.
+    /// Whether a request comes from a cluster member: the secret in its headers must match the hash
+    /// that the claimed member publishes at its peer URL.
     #[doc(hidden)]
     pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
         let claim = header_text(headers, &SECRET_HEADER).and_then(|claim| claim.split_once(' '));

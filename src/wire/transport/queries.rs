@@ -33,7 +33,8 @@ type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Se
 pub struct Queries {
     handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<Handler>)>>,
     running: Semaphore,
-    /// The hash of the secret that each other member has proved (`proof.rs`).
+    /// The hash of each peer's secret, cached after it was verified at that peer's URL
+    /// (`proof.rs`).
     pub(super) confirmed: Mutex<BTreeMap<MemberId, String>>,
 }
 
@@ -73,10 +74,12 @@ impl Queries {
         drop(handlers);
     }
 
-    /// Runs a query's handler, and returns its JSON answer. The caller checks permissions.
+    /// Runs the handler of the query `name`, and returns its JSON answer. This does not check
+    /// permissions; the caller must.
     ///
     /// # Errors
-    /// `Unimplemented` for an unknown name, `InvalidArgument`, or the error of the handler.
+    /// Fails with `Unimplemented` for an unknown name, with `InvalidArgument` for malformed or
+    /// oversized arguments, or with the handler's error.
     pub async fn answer(&self, name: &str, arguments: &[u8]) -> Result<Bytes, Status> {
         if arguments.len() > ARGUMENTS_BYTES_MAX {
             return Err(Status::invalid_argument("the arguments of the query are too large"));

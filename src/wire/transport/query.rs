@@ -23,7 +23,7 @@ use crate::net::respond::{JSON, respond};
 use kat_proto::ids::MemberId;
 use kat_upkeep::QueryError;
 
-/// The route on which a member answers the queries of other members.
+/// The peer route on which a member answers named administrative queries from other members.
 pub(super) const QUERY: &str = "/kat/query/{name}";
 
 /// One member's answer to a query that was sent to all members.
@@ -48,8 +48,8 @@ impl Transport {
     /// Sends a named query to one member, which may be this member, and returns the answer.
     ///
     /// # Errors
-    /// `Unimplemented` if the member does not know the query, `Unavailable` if it does not answer
-    /// within `limit`, or the error of its handler.
+    /// Fails with `Unimplemented` if the member does not know the query, with `Unavailable` if it
+    /// does not answer within the timeout `limit`, or with the error of the query's handler.
     #[doc(hidden)]
     pub async fn query<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -131,7 +131,8 @@ impl Transport {
     }
 }
 
-/// Serves [`QUERY`]. A handler's error is sent with its gRPC status code.
+/// Serves [`QUERY`]: runs the named query for another member. A handler's error is returned as JSON
+/// with its gRPC status code.
 pub(super) async fn serve(
     State(transport): State<Transport>,
     Path(name): Path<String>,

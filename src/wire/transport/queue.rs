@@ -72,7 +72,8 @@ impl Queue {
         Arc::new(Queue { limits, state: Mutex::default() })
     }
 
-    /// Adds a message.
+    /// Queues a raft message, and wakes the consuming connection. Fails if no connection consumes
+    /// the queue, or if a limit would be exceeded.
     pub(super) fn push(&self, message: Message) -> Result<(), PushError> {
         let bytes = message.encoded_len();
         let mut state = self.state.lock();
@@ -161,7 +162,7 @@ impl QueueConsumer {
         Poll::Ready(Some(taken))
     }
 
-    /// Drops the messages that wait.
+    /// Drops all queued messages, unless a newer connection has replaced this consumer.
     pub(super) fn clear(&self) {
         let mut state = self.queue.state.lock();
         if state.taker == Some(self.number) {

@@ -32,11 +32,12 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// wait for large messages or slow senders.
 const SMALL_MESSAGE_BYTES_MAX: u64 = 64 << 10;
 
-/// The most entries in a POSTed message. An append has at most a megabyte, with eight bytes or more
-/// per entry, but a non-member could send millions of empty entries.
+/// The most log entries in a POSTed raft message. A real append has at most 1 MiB, with at least
+/// eight bytes per entry, but a non-member could send millions of empty entries.
 const ENTRIES_MAX: usize = 1 << 17;
 
-/// Middleware that rejects a request from outside this cluster, or from a copy of a member.
+/// Middleware that rejects a peer request from another cluster or an incompatible version, or from
+/// a process that runs on a copied or outdated data directory.
 pub(super) async fn admit(
     State(transport): State<Transport>,
     request: Request,
@@ -131,9 +132,10 @@ pub(super) async fn message(
     })
 }
 
-/// Rejects a POSTed message that commits or acknowledges entries which the log lacks. On a stream
-/// that this member has opened, such a message means that the disk has lost entries, and the
-/// process exits. A POSTed message, however, may come from a non-member.
+/// Rejects a POSTed raft message that commits or acknowledges entries which this member's log
+/// lacks. Passing such a message to raft would end the process, because it implies that the disk
+/// has lost entries. That is right for a stream that this member has opened, but a POST may come
+/// from a non-member.
 fn check_log_position(local: &LocalMember, message: &Message) -> Result<(), PeerError> {
     let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
     if is_heartbeat && LogIndex(message.commit) > local.replica.status().last {

@@ -60,7 +60,7 @@ struct State {
 }
 
 impl RefusalLog {
-    /// Logs a refused request, unless another one was logged just before.
+    /// Logs a rejected peer request, at most once per `LOG_EVERY`; the others are only counted.
     pub(super) fn add(&self, refused: &PeerError, headers: &HeaderMap) {
         let mut state = self.0.lock();
         // A new member connects before all other members know of it, and the other way round.
@@ -97,15 +97,15 @@ impl RefusalLog {
     }
 }
 
-/// A rate-limited log of failed sends to a member that is not in the member list.
+/// A rate-limited log of failed sends to a peer that is not in this member's member list.
 ///
-/// A new member gets the list only after its responses reach the raft leader. Until then it opens
-/// no stream whose failure would be logged, and rejects the streams of other members.
+/// A new member receives the member list only after its responses reach the raft leader. Until then
+/// it opens no raft stream whose failure would be logged, and rejects the streams of other members.
 #[derive(Default)]
 pub(super) struct FailureLog(Mutex<Option<Instant>>);
 
 impl FailureLog {
-    /// Logs a failure, unless another one was logged just before.
+    /// Logs a failed send to `member`, at most once per `LOG_EVERY`.
     pub(super) fn add(&self, member: MemberId, error: &io::Error) {
         let mut last = self.0.lock();
         if last.is_some_and(|last| last.elapsed() < LOG_EVERY) {

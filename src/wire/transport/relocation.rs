@@ -24,7 +24,8 @@ use kat_proto::ids::MemberId;
 /// How long a member may take to answer a probe. After that it counts as absent from the URL.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout of a request whose handler probes the sender.
+/// The timeout of `Transport::contact`. It is long because the receiver probes the sender's URLs
+/// before it responds.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Transport {
@@ -38,7 +39,7 @@ impl Transport {
     /// body, which is `None` if the request fails or the member lacks the route.
     ///
     /// # Errors
-    /// No member of this cluster answers there.
+    /// Fails if no member of this cluster answers at the URL.
     #[doc(hidden)]
     pub async fn contact(
         &self,
@@ -56,8 +57,9 @@ impl Transport {
         Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
     }
 
-    /// Switches to these URLs for a member if it has moved there, until its URLs in the member list
-    /// change. Returns whether the member is reachable; `None` if it is not in the member list.
+    /// Dials `member` at `urls` from now on, if it answers there and no longer at its old URLs. The
+    /// override lasts until its URLs in the member list change. Returns whether the member is
+    /// reachable at the old or the new URLs; `None` if it is not in the member list.
     #[doc(hidden)]
     pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
         let dialled = self.urls_of(member)?;

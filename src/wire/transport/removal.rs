@@ -16,12 +16,13 @@ const REMOVAL_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The number of removal checks between two warnings that no raft leader has connected.
 const WARN_EVERY_CHECKS: u64 = 6;
 
-/// How often a member checks whether its history can still have a quorum.
+/// How often a member checks whether too many voters have a conflicting history fingerprint (origin
+/// of their data) for it to reach a quorum.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
 impl Transport {
-    /// Waits until too many voters have a different history for this member to reach a quorum, and
-    /// returns a description of the difference.
+    /// Waits until so many voters have a conflicting history fingerprint (origin of their data)
+    /// that this member cannot reach a quorum, and returns a description of the conflict.
     #[doc(hidden)]
     pub async fn diverged(&self) -> String {
         loop {
@@ -36,8 +37,8 @@ impl Transport {
         }
     }
 
-    /// Until this member has received its first snapshot, periodically asks the members at these
-    /// URLs whether it was removed. If so, [`Transport::excluded`] returns.
+    /// Waits until this new member has received its first snapshot. Meanwhile it periodically asks
+    /// the members at `urls` whether it was removed; if so, [`Transport::excluded`] returns.
     pub async fn await_store(&self, urls: &[String]) {
         for round in 0_u64.. {
             tokio::time::sleep(REMOVAL_CHECK_EVERY).await;

@@ -29,7 +29,8 @@ pub(super) const STORE_PATH: &str = "/kat/store";
 pub(super) const CLAIM_PATH: &str = "/kat/replacement";
 pub(super) const CLAIMANT_PATH: &str = "/kat/claimant";
 
-/// How long the sender keeps its log entries after a transfer, while the receiver opens the store.
+/// How long a member postpones truncating its raft log after it has sent its store for a repair, so
+/// that the receiver can open the store and catch up from the log.
 const HOLD_LOG_FOR: Duration = Duration::from_secs(30);
 const FETCH_BYTES_MAX: usize = 1 << 10;
 const CLAIM_BYTES_MAX: usize = 16 << 10;
@@ -93,7 +94,7 @@ async fn serve_store(
     Ok(Response::new(Body::from_stream(ReceiverStream::new(pieces))))
 }
 
-/// Serves [`CLAIM_PATH`].
+/// Serves [`CLAIM_PATH`]: answers a process that has lost its data and asks to replace a member.
 pub(super) async fn serve_claim(
     State(transport): State<Transport>,
     request: Request,

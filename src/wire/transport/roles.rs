@@ -23,7 +23,8 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
 
-/// The timeouts for a stock member to return its member list, and for a correction to be applied.
+/// The timeouts for a stock etcd member to return its member list, and for a membership change that
+/// corrects a learner flag to be applied.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const CORRECT_WITHIN: Duration = Duration::from_secs(20);
 
@@ -46,10 +47,12 @@ impl StockMemberList {
 }
 
 impl Transport {
-    /// Ensures that the reachable stock members will decide on a membership change as kat does.
+    /// Ensures that the reachable stock etcd members will accept or reject a membership change as
+    /// kat does, and corrects their learner flags first if necessary.
     ///
     /// # Errors
-    /// `FailedPrecondition` if a stock member would reject the change; the message gives the fix.
+    /// Fails with `FailedPrecondition` if a stock etcd member would reject the change; the message
+    /// gives the fix.
     pub(crate) async fn prepare_change(&self, request: &Request) -> Result<(), Status> {
         let Some(replica) = self.compatible_replica() else { return Ok(()) };
         match request {
@@ -64,10 +67,11 @@ impl Transport {
         }
     }
 
-    /// Corrects the lists of older stock members, in which an update has made a learner a voter.
+    /// Corrects the member lists of older stock etcd members, which wrongly list a learner as a
+    /// voter after an update of its peer URLs.
     ///
     /// # Errors
-    /// The cluster accepts no membership changes now.
+    /// Fails if the cluster cannot commit a membership change now.
     #[doc(hidden)]
     pub async fn correct_roles(&self) -> Result<(), Status> {
         let Some(replica) = self.compatible_replica() else { return Ok(()) };
@@ -109,7 +113,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Rejects a peer URL that belongs to a leftover member, which only stock members still list.
+    /// Rejects a peer URL if a stock etcd member still lists it for a leftover member that kat does
+    /// not know, because that etcd member would reject the change.
     async fn check_urls(&self, replica: &Replica, urls: &[String]) -> Result<(), Status> {
         let (lists, reader) = (self.stock_lists(replica).await?, replica.reader());
         let own = reader.members();
@@ -131,8 +136,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Fetches the member lists of the connected stock members. On return, this member has applied
-    /// all changes that those lists include.
+    /// Fetches the member lists of the connected stock etcd members. On return, this member has
+    /// applied all membership changes that those lists include.
     async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockMemberList>, Status> {
         let ask = async |member: Member| {
             let owner = MemberId(member.id);
@@ -151,7 +156,8 @@ impl Transport {
     }
 }
 
-/// Marks a member as a learner again, and repeats its promotion if it was already promoted.
+/// Corrects a learner that older etcd releases list as a voter: proposes a member update that marks
+/// it as a learner, and repeats its promotion if it was already promoted.
 async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
@@ -174,7 +180,8 @@ async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
     }
 }
 
-/// Proposes a membership change. A rejection by kat's own store counts as success.
+/// Proposes a membership change, and waits until it is applied. A rejection by kat's store counts
+/// as success, because the change is meant for the stock etcd members.
 async fn change(replica: &Replica, request: Request) -> Result<(), Status> {
     let caller = Caller::default();
     match timeout(CORRECT_WITHIN, replica.change_members(&caller, request)).await {

@@ -40,8 +40,9 @@ use kat_core::store::FORMAT;
 /// The size limit of a HashKV request.
 const HASH_REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// The path prefix that a caller with a revoked certificate may still request: a node of a replaced
-/// cluster learns there that it must stop. The handler checks for [`RevokedCertificate`] itself.
+/// The only path prefix that a peer with a revoked certificate may still request. A node learns
+/// there that a restore or recovery has replaced its cluster, and that it must stop. The handler
+/// checks for [`RevokedCertificate`] itself.
 pub const OPEN_TO_REVOKED: &str = "/kat/position/";
 
 type RouteResult = Result<Response, PeerError>;
@@ -102,8 +103,8 @@ async fn divert(State(refusals): State<Router>, request: Request, next: Next) ->
     response
 }
 
-/// Rejects a request with a revoked certificate. A member that was down during its removal learns
-/// of the removal here, and sets its keys aside.
+/// Rejects a peer request with a revoked certificate. A member that was down during its removal
+/// learns of the removal from this response, and then moves its private keys aside.
 async fn refuse(State(transport): State<Transport>, headers: HeaderMap) -> PeerError {
     match (transport.attached(), identity::sender_id(&headers)) {
         (Ok(local), Some(sender)) if local.replica.reader().was_removed(sender) => {

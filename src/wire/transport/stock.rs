@@ -16,11 +16,12 @@ const TOO_NEW: Release = Release([3, 8, 0]);
 /// The program that a member runs, kat or stock etcd, according to its `/version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Program {
-    /// Stock etcd of this version.
+    /// Stock (unmodified) etcd. The string is its server version.
     Stock(String),
-    /// kat, in a cluster that may have stock members.
+    /// kat, in a cluster whose migration from etcd is unfinished, so stock etcd members are
+    /// allowed.
     Compatible,
-    /// kat, in a cluster that it has created, or whose migration is finished.
+    /// kat, in a cluster that kat has created or whose migration is finished, so etcd cannot join.
     Finished,
 }
 
@@ -34,10 +35,11 @@ impl Program {
     }
 }
 
-/// Checks that kat can be in one cluster with stock etcd of a version.
+/// Checks that stock etcd of this version can share a cluster with kat. With authentication enabled
+/// (`is_auth_on`), newer patch releases are required.
 ///
 /// # Errors
-/// The version is unsupported. The message names the supported versions.
+/// Fails if the version is unsupported. The message names the supported versions.
 pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
     let refusal = format!("etcd {version} is not supported beside kat");
     let Some(release) = Release::parse(version).filter(|it| (OLDEST_RELEASE..TOO_NEW).contains(it))
@@ -52,13 +54,13 @@ pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String
     Ok(())
 }
 
-/// Returns the release in a request or a response of a stock member.
+/// Parses the etcd release from the version header of a stock etcd member's request or response.
 pub(super) fn release(headers: &HeaderMap) -> Option<Release> {
     identity::header_text(headers, &identity::VERSION_HEADER).and_then(Release::parse)
 }
 
-/// Checks the version in a request or a response of a stock member. Authentication is not
-/// considered: enabling it must not split a running cluster.
+/// Checks that the version header of a stock etcd member names a supported release. The stricter
+/// rule for clusters with authentication is not applied: enabling it must not split a cluster.
 pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
     let version = identity::header_text(headers, &identity::VERSION_HEADER).unwrap_or_default();
     check_stock_version(version, false).or(Err(OTHER_VERSION))

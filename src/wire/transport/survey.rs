@@ -24,8 +24,8 @@ use kat_core::replica::Identity;
 use kat_proto::ids::{ClusterId, LogIndex};
 use kat_upkeep::PeerIdentity;
 
-/// Parses a `/members` response. The error is `ResourceBusy` if the member is starting, stopping or
-/// being repaired.
+/// Parses a `/members` response into the responding member's identity and member list. Fails with
+/// `ResourceBusy` if the member is starting, stopping or being repaired.
 pub(super) fn responder(
     BufferedResponse { status, headers, body }: &BufferedResponse,
 ) -> io::Result<PeerIdentity> {
@@ -51,8 +51,9 @@ pub(super) fn responder(
 }
 
 impl Transport {
-    /// Whether the member at a peer URL has removed this member and revoked its certificate. A
-    /// member that is replacing itself is removed too, but keeps its certificate.
+    /// Whether the member at `url` reports that this member (`own`) was removed and its certificate
+    /// revoked. A member that is replacing itself after data loss is removed too, but keeps its
+    /// certificate, so it gets false.
     #[doc(hidden)]
     pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
         let head = request(Method::GET).header(FROM_HEADER, identity::hex(own.member.0));
@@ -69,7 +70,7 @@ impl Transport {
     /// such route.
     ///
     /// # Errors
-    /// Nothing answers within `limit`, or the request is refused.
+    /// Fails if no response arrives within the timeout `limit`, or if it has another error status.
     #[doc(hidden)]
     pub async fn read_route(
         &self,
@@ -80,11 +81,11 @@ impl Transport {
         body_of(self.get_at_url(url, path, limit).await?)
     }
 
-    /// Reads a route as `read_route` does, with this member's secret as proof of membership. The
-    /// URL must belong to a member.
+    /// Sends a GET request to `path` at `url` with this member's secret as proof of membership, and
+    /// returns the body; `None` if there is no such route. The URL must belong to a member.
     ///
     /// # Errors
-    /// Nothing answers within `limit`, or the request is refused.
+    /// Fails if no response arrives within the timeout `limit`, or if it has another error status.
     #[doc(hidden)]
     pub async fn read_route_as_member(
         &self,

@@ -45,11 +45,11 @@ use kat_upkeep::replacement::check_stores;
 /// How long `stop` waits for a snapshot import, and then for the connection tasks, to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long `reconnect` waits for the streams to reopen. Late streams finish in the background.
+/// How long `reconnect` waits for the raft streams to reopen. Slower ones reopen in the background.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most senders outside the member list that this member responds to. A lagging member does not
-/// know the few members that have joined since.
+/// The most peers outside the member list for which this member keeps a send queue, so that raft
+/// can respond to them. A lagging member does not know the few members that have joined since.
 const UNLISTED_SENDERS_MAX: usize = 8;
 
 /// The most large POSTed raft messages that are read concurrently; further requests wait.
@@ -110,7 +110,7 @@ impl Members {
     }
 }
 
-/// A runtime that may be dropped by its own tasks.
+/// A tokio runtime that shuts down in the background on drop, so that its own tasks may drop it.
 struct OwnRuntime(Option<Runtime>);
 
 impl Drop for OwnRuntime {
@@ -125,7 +125,7 @@ impl Transport {
     /// Creates the transport, and starts its thread.
     ///
     /// # Errors
-    /// The system refuses a thread.
+    /// Fails if the operating system cannot start a thread.
     pub fn new(options: TransportOptions) -> io::Result<Transport> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -255,7 +255,8 @@ impl Transport {
         known::runs_kat(&local.client, headers, &url.unwrap_or_default()).await
     }
 
-    /// Checks that a request from a listed member comes from that member's process, not a copy.
+    /// Checks that a request in a member's name comes from that member's real process, and not from
+    /// one with a copied or outdated data directory. Senders outside the member list pass.
     pub(super) async fn check_process(
         &self,
         local: &LocalMember,
@@ -265,7 +266,8 @@ impl Transport {
         known::admit(local, id, (&known, &urls), identity::process(headers)).await
     }
 
-    /// Records the append acknowledgement in a POSTed message, for the detection of copied members.
+    /// Records the append acknowledgement in a POSTed raft message, so that a later process of that
+    /// member whose log lacks those entries is rejected.
     pub(super) fn record_posted_promise(
         &self,
         local: &LocalMember,
@@ -315,7 +317,7 @@ impl Transport {
         }
     }
 
-    /// Begins to stop all connections, and does not wait.
+    /// Cancels all peer connections and releases the replica, without waiting for the tasks to end.
     #[doc(hidden)]
     pub fn detach(&self) {
         self.shared.tasks.stop.cancel();
@@ -397,12 +399,13 @@ impl Transport {
     /// Returns a member's peer URLs, starting with the URL in use.
     ///
     /// # Errors
-    /// The member is not in the member list.
+    /// Fails if the member is not in the member list.
     pub(super) fn urls(&self, member: MemberId) -> Result<Vec<String>, Status> {
         Ok(self.urls_of(member).ok_or(refusals::NO_LEADER)?.all())
     }
 
-    /// The URLs that the connections to a member share, if it is in the list.
+    /// Returns the peer URL list that all connections to a member share; `None` if the member is
+    /// not in the member list.
     pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<PeerUrls>> {
         self.with_peer(member, |peer| Arc::clone(&peer.urls))
     }
@@ -419,7 +422,7 @@ impl Transport {
         tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
     }
 
-    /// Returns the handlers of this member's queries.
+    /// Returns the registry of handlers for administrative queries, such as `status`.
     #[doc(hidden)]
     pub fn queries(&self) -> &Queries {
         &self.shared.queries
@@ -430,7 +433,7 @@ impl Transport {
         Arc::clone(&self.shared.client)
     }
 
-    /// Returns the state that this process shows on its peer port.
+    /// Returns the state that this process announces to its peers for repairs and replacements.
     #[doc(hidden)]
     pub fn beacon(&self) -> &Arc<Beacon> {
         &self.shared.beacon
@@ -482,7 +485,7 @@ impl Transport {
             .unwrap_or(false)
     }
 
-    /// Returns the oldest release among the stock members that are connected.
+    /// Returns the oldest etcd release among the connected stock etcd members; `None` without any.
     #[doc(hidden)]
     pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {
         let members = self.shared.members.read();
@@ -498,7 +501,8 @@ impl Transport {
         members.as_ref().is_some_and(|it| it.peers.values().all(|peer| peer.known.is_kat()))
     }
 
-    /// Exports the last revision at which the other members had the same HashKV.
+    /// Raises the gauge `kat_migration_equal_revision`: the last revision at which all members had
+    /// the same HashKV.
     #[doc(hidden)]
     pub fn set_equal_revision(&self, revision: i64) {
         let gauge = &self.shared.metrics.migration.equal_revision;

@@ -22,7 +22,8 @@ impl From<Vec<String>> for PeerUrls {
 }
 
 impl PeerUrls {
-    /// Sets the URLs from the member list. If they have changed, this also ends a relocation.
+    /// Sets the URLs from the member list. If they have changed, they also replace any override
+    /// that `relocate` has set.
     pub(super) fn update(&self, urls: &[String]) {
         let mut list = self.0.lock();
         if list.listed != urls {
@@ -30,8 +31,8 @@ impl PeerUrls {
         }
     }
 
-    /// Uses other URLs until the list of members changes. Returns false, and changes nothing, if
-    /// the URLs are no longer the `old` ones.
+    /// Dials the `new` URLs until the member's URLs in the member list change. Returns false, and
+    /// changes nothing, if the dialled URLs are no longer the `old` ones.
     pub(super) fn relocate(&self, old: &[String], new: &[String]) -> bool {
         let mut list = self.0.lock();
         let is_unchanged = list.urls.iter().all(|url| old.contains(url));

@@ -10,8 +10,9 @@ use kat_core::store::Reader;
 /// Builds the `/version` response with the server and cluster versions. Peers also get `format`,
 /// the newest storage format that this member supports.
 ///
-/// For peers, the cluster version is unparsable on purpose, except in the compatible phase. Stock
-/// etcd reads it before it joins, and then refuses to start instead of failing on kat's entries.
+/// For peers, the cluster version is unparsable on purpose, unless a migration from etcd is
+/// unfinished. Stock etcd reads it before it joins, and then refuses to start instead of failing on
+/// kat's log entries.
 pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
     let cluster = reader.cluster_version();
     let storage = cluster.as_deref().unwrap_or("unknown");

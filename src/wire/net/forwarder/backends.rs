@@ -32,10 +32,12 @@ use kat_proto::report::causes;
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// The longest pause between probes of a member that rejects them, since it logs each rejection.
 const OPAQUE_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The time after which a probe counts as late, and the extra time until it times out.
+/// How long a health probe may take before its member counts as `Late`, and how much longer the
+/// prober then waits before the member counts as `Silent`.
 const PROBE_LATE_AFTER: Duration = Duration::from_secs(1);
 const PROBE_EXTRA_WAIT: Duration = Duration::from_secs(3);
-/// How long a member must be down, and another serving, before the first one's calls are ended.
+/// How long one member must be down, and another one serving, before the proxy ends the open calls
+/// to the member that is down.
 const FAILOVER_AFTER: Duration = Duration::from_secs(3);
 
 /// A member's state according to its last probe. The variants are ordered from best to worst.
@@ -66,7 +68,8 @@ pub struct Backends {
     /// Each member, with the task that probes it.
     all: Mutex<Vec<(Arc<Backend>, AbortOnDropHandle<()>)>>,
     tls: Option<ClientTls>,
-    /// Whether the proxy only forwards bytes, and so does not know the members' TLS requirements.
+    /// Whether the proxy only forwards TCP bytes, and so does not know the members' TLS
+    /// requirements.
     is_blind: bool,
     changes: watch::Sender<()>,
 }
@@ -111,13 +114,14 @@ impl Health {
 }
 
 impl Backends {
-    /// Begins to probe members with the TLS options of the proxy's own calls.
+    /// Starts health probes of the members at `urls`, for the gRPC proxy. `tls` has the settings
+    /// for the proxy's own calls.
     pub(crate) fn new(urls: &[String], tls: Option<ClientTls>) -> Arc<Backends> {
         Backends::start(urls, tls, false)
     }
 
-    /// Begins to probe members for a proxy that only forwards bytes, whose clients do their own
-    /// TLS. A probe carries no secret, so it accepts any certificate.
+    /// Starts health probes of the members at `urls`, for a proxy that only forwards TCP bytes and
+    /// leaves TLS to its clients. A probe carries no secret, so it accepts any server certificate.
     pub fn blind(urls: &[String]) -> Arc<Backends> {
         Backends::start(urls, ClientTls::anonymous(None).ok(), true)
     }
@@ -147,8 +151,9 @@ impl Backends {
         kept != before || kept != all.len()
     }
 
-    /// Returns the members, best state first. The sort is stable, so that calls do not move back to
-    /// a member that has failed. While no member serves, waits for the first probes to finish.
+    /// Returns the members, healthiest first. The sort is stable, so that calls do not move back to
+    /// a member that has failed. If no member serves and a first probe is still running, waits for
+    /// that probe.
     pub async fn ranked(&self) -> Vec<Arc<Backend>> {
         let mut changes = self.changes();
         loop {
@@ -164,7 +169,8 @@ impl Backends {
         }
     }
 
-    /// Marks a member without a leader as failing. Returns whether another member serves.
+    /// Marks a member that has reported no raft leader as `Failing`. Returns whether another member
+    /// is serving, so that the call can fail over.
     pub(crate) fn can_replace(&self, leaderless: &Backend, why: &str) -> bool {
         self.report(leaderless, State::Failing, why);
         self.all.lock().iter().any(|(backend, _)| backend.state() == State::Serving)
@@ -180,8 +186,8 @@ impl Backends {
         connect_to(url, self.tls.as_ref()).map_err(|why| Status::internal(why.to_string()))
     }
 
-    /// Records a member's state. If the member has been serving for a while, ends the open calls to
-    /// members that have been down for a while.
+    /// Records a member's probed state. If the member has been serving for `FAILOVER_AFTER`, ends
+    /// the open calls to all members that have been down for that long.
     pub(crate) fn report(&self, backend: &Backend, state: State, why: &str) {
         self.report_at(backend, state, why, Instant::now());
     }
@@ -211,7 +217,7 @@ impl Backends {
     }
 }
 
-/// Probes one member, on a connection that no client's calls can fill.
+/// Probes the health of one member, on a dedicated connection that client calls cannot congest.
 struct Prober {
     backend: Arc<Backend>,
     tls: Option<ClientTls>,
@@ -219,8 +225,8 @@ struct Prober {
     urls: Vec<String>,
     channel: Option<Channel>,
     is_blind: bool,
-    /// Whether a failed handshake says nothing about the member's health, because the member has
-    /// not answered any probe since it started.
+    /// Whether a failed probe may just mean that the proxy lacks the right scheme or certificate
+    /// (`State::Opaque`). That holds until the member has answered a probe since its start.
     may_be_opaque: bool,
 }
 

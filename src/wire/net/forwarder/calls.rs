@@ -32,14 +32,15 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use kat_proto::report::causes;
 
-/// The timeout of the proxy's own calls.
+/// The timeout of the calls that the proxy itself makes to a member, such as health checks.
 const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a forwarded call waits for a member to accept it, unless the client gives up earlier.
 const MEMBER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// The pause before all members are tried again, unless one changes its state.
+/// The pause before a forwarded call tries all members again. A member's state change ends it
+/// early.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The path prefix of calls that concern one member. These calls are not ended when the member
-/// fails its probes, which etcd does during a defragmentation.
+/// The path prefix of etcd's Maintenance calls, which concern one specific member. The proxy does
+/// not end them when the member fails its health probes, as etcd does during a defragmentation.
 const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The error message for calls that the proxy ends because their member is down.

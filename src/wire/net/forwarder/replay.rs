@@ -22,7 +22,7 @@ struct Recording {
     rest: Body,
     chunks: Vec<Bytes>,
     bytes: usize,
-    /// Whether `chunks` holds everything read so far, so that another attempt is possible.
+    /// Whether `chunks` holds all of the body that was read so far, so that a retry is possible.
     is_kept: bool,
     /// The number of the current attempt; `read` counts the chunks that this attempt has read.
     attempt: u64,

@@ -15,7 +15,8 @@ pub(crate) struct IncomingSnapshots {
     turn: Arc<Semaphore>,
     /// The raft term of the latest snapshot, and the token that cancels its transfer.
     last: Mutex<(u64, CancellationToken)>,
-    /// The latest snapshot's received bytes and total `size`; 0 before the first snapshot.
+    /// The bytes of the latest snapshot that were received so far; `size` is its estimated total.
+    /// Both are 0 before the first snapshot.
     arrived: AtomicU64,
     size: AtomicU64,
     pub(crate) room: SnapshotSpace,
@@ -47,8 +48,9 @@ impl IncomingSnapshots {
         (self.arrived.load(Ordering::Relaxed), self.size.load(Ordering::Relaxed))
     }
 
-    /// Cancels the running transfer, and waits until it has ended. Returns the permit and
-    /// cancellation token for a new snapshot; `None` if the running snapshot has a newer term.
+    /// Admits a new snapshot from the leader of `term`: cancels the running transfer, and waits
+    /// until it has ended. Returns the exclusive permit and the cancellation token for the new
+    /// transfer; `None` if the running transfer has a newer term.
     pub(crate) async fn begin(
         &self,
         term: u64,

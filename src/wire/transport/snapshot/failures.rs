@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct SnapshotFailures {
     last: Mutex<Option<LastFailure>>,
-    /// The reason why this learner has given up.
+    /// The last import error, which is set once this learner has stopped retrying snapshots.
     reason: OnceLock<String>,
     has_given_up: CancellationToken,
 }
@@ -63,7 +63,8 @@ impl SnapshotFailures {
         *self.last.lock() = None;
     }
 
-    /// Waits until this learner has given up, and returns why.
+    /// Waits until this learner stops retrying because `FAILURES_MAX` snapshots in a row have
+    /// failed to import, and returns the last error.
     pub(super) async fn given_up(&self) -> String {
         self.has_given_up.cancelled().await;
         self.reason.get().cloned().unwrap_or_default()

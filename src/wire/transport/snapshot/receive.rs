@@ -35,8 +35,8 @@ use kat_proto::ids::{MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
 use kat_proto::units;
 
-/// The size limit of the raft message that precedes a kat snapshot. etcd's message is allowed more,
-/// because it also holds the v2 store.
+/// The size limit of the raft message that precedes a snapshot in kat's format. The message before
+/// an etcd database has a higher limit, because it also holds etcd's v2 store.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The idle timeout of a snapshot transfer. It is long because the leader's disk may be slow.
@@ -52,7 +52,8 @@ const SPACE_CHECK_EVERY_BYTES: u64 = 8 << 20;
 const ATTACH_POLL_EVERY: Duration = Duration::from_millis(200);
 
 impl Transport {
-    /// Waits until this learner has given up on the snapshots of its leader, and returns why.
+    /// Waits until this learner stops retrying because several snapshots in a row have failed to
+    /// import, and returns the last error.
     #[doc(hidden)]
     pub async fn gave_up_on_snapshots(&self) -> String {
         let failures = loop {
@@ -93,7 +94,8 @@ impl Transport {
         self.attached().is_ok_and(|local| local.arrivals.room.is_claimed())
     }
 
-    /// Returns the size of the largest snapshot that fits into this much free space.
+    /// Returns the size, in bytes, of the largest snapshot that fits into `free` bytes of disk
+    /// space.
     #[doc(hidden)]
     pub fn largest_snapshot(free: u64) -> u64 {
         room::largest(free)
@@ -200,7 +202,7 @@ fn failed(what: &str, why: &dyn std::fmt::Display) -> PeerError {
     PeerError(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
 }
 
-/// An incoming snapshot transfer.
+/// An incoming snapshot transfer: its sender, its log index, its declared sizes and its format.
 #[derive(Clone)]
 struct Download {
     local: Arc<LocalMember>,

@@ -16,13 +16,15 @@ use crate::transport::refused::PeerError;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::units;
 
-/// The bounds of the safety margin, which is otherwise a quarter of the snapshot's size. The margin
-/// is for rows that the engine has not flushed yet, and for the log entries after the snapshot.
+/// The bounds of the extra disk space that an incoming snapshot needs; between them, the margin is
+/// a quarter of the snapshot's size. It is for rows that the engine has not flushed yet, and for
+/// the log entries after the snapshot.
 const MARGIN_BYTES_MIN: u64 = 4 << 20;
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
-/// The engine's files exceed the size of their rows by less than `1 / OVERHEAD_PART`.
+/// The storage engine's files exceed the size of their rows by less than `1 / OVERHEAD_DIVISOR`.
 const OVERHEAD_DIVISOR: u64 = 20;
-/// How long a snapshot waits for space to be freed. The raft leader tries again later.
+/// How long an incoming snapshot waits for each callback that frees disk space. If the snapshot is
+/// then rejected, the raft leader tries again later.
 const FREE_WITHIN: Duration = Duration::from_secs(20);
 
 /// A callback that tries to free disk space until the given bytes are available. It may block.
@@ -38,7 +40,7 @@ pub(crate) struct SnapshotSpace {
     pub(super) lacking: watch::Sender<u64>,
 }
 
-/// Marks the free space as needed by a snapshot, until it is dropped.
+/// A guard that marks the disk's free space as needed by an incoming snapshot, until it is dropped.
 pub(crate) struct Claim<'a>(&'a SnapshotSpace);
 
 impl Drop for Claim<'_> {
@@ -58,7 +60,8 @@ impl SnapshotSpace {
     }
 
     /// Ensures that the rest of a snapshot fits on the disk, freeing space if necessary. `size` is
-    /// the sender's estimate, which may be too low, and `arrived` is the bytes already written.
+    /// the sender's estimate in bytes, which may be too low; `arrived` is the bytes already
+    /// written, and `free` returns the disk's free bytes.
     pub(crate) async fn ensure(
         &self,
         size: u64,
@@ -100,7 +103,7 @@ fn space_needed(size: u64) -> u64 {
     size.saturating_add(overhead(size) + (size / 4).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX))
 }
 
-/// Returns the size of the largest snapshot that fits into this much free space.
+/// Returns the size, in bytes, of the largest snapshot that fits into `free` bytes of disk space.
 pub(crate) fn largest(free: u64) -> u64 {
     let bits = (0..u64::BITS).rev().map(|bit| 1 << bit);
     bits.fold(0, |size, bit| if space_needed(size | bit) <= free { size | bit } else { size })

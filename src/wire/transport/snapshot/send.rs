@@ -104,8 +104,8 @@ impl<R: Fn(bool)> Drop for Outcome<R> {
     }
 }
 
-/// Sends a snapshot with its raft message. The upload stops when `replaced` is cancelled by a newer
-/// upload to the member.
+/// Sends a snapshot with its raft message to member `to`, and reports the result to raft. A newer
+/// upload to that member stops this one by cancelling `replaced`; `pace` delays retries.
 pub(crate) fn send(
     local: Arc<LocalMember>,
     to: MemberId,

@@ -37,7 +37,7 @@ pub(crate) enum StoreFormat {
     Etcd(Message),
 }
 
-/// A running read of the store for another member.
+/// The store as a stream of chunks for another member, with the thread that produces them.
 pub(crate) struct StoreStream {
     /// The chunks of the store. Dropping the receiver ends the thread.
     pub(crate) pieces: mpsc::Receiver<io::Result<Bytes>>,
@@ -45,7 +45,8 @@ pub(crate) struct StoreStream {
     pub(crate) thread: JoinHandle<io::Result<u64>>,
 }
 
-/// Starts reading the store on a thread. Fails if the store is damaged, disputed or being compared.
+/// Starts a thread that streams the store in the format `form`. Fails if the store is damaged, or
+/// if its comparison with the other members' stores is running or has found an unresolved mismatch.
 pub(crate) fn read_store(
     replica: &Replica,
     form: StoreFormat,
