@@ -125,7 +125,8 @@ struct RestoreArgs {
     source: SourceArgs,
 }
 
-/// The archived state that a time or a revision has selected, as the command prints it.
+/// The restore point that a time or a revision has selected in the archive (kat's continuous
+/// backup), in the form that the command prints.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SelectedState {
@@ -192,7 +193,8 @@ async fn status(args: &ReadArgs, global: &GlobalArgs) -> Result<(), Failure> {
     standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
 }
 
-/// Describes an archive, with the reason if its newest state cannot be restored.
+/// Reads the status of an archive directly, without a member. The result includes the reason if the
+/// archive's newest revision cannot be restored.
 fn archive_status(settings: &Settings, timeline: Option<String>) -> Result<ArchiveState, Failure> {
     let archive = open(settings, &Progress::default())?;
     let (all, wanted) = (archive.timelines()?, RestoreTarget { moment: None, timeline });
@@ -367,7 +369,8 @@ fn restore_to(
     Ok((SelectedState::of(point), restored))
 }
 
-/// Restores to a temporary file, for `kat-agent snapshot restore`.
+/// Restores the `wanted` point of the archive to a temporary snapshot file, for `kat-agent snapshot
+/// restore`. Returns the selected point and the snapshot.
 pub(crate) fn fetch(
     settings: &Settings,
     wanted: &RestoreTarget,
@@ -383,7 +386,8 @@ pub(crate) fn fetch(
     Ok((SelectedState::of(point), ArchiveSnapshot { file, millis: point.time(), certificates }))
 }
 
-/// Writes a new key, which only this user can read.
+/// Generates an encryption key for an archive, and writes it to a file that only this user can
+/// read.
 fn keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     let key = kat_archive::new_key().expect("the program has the archive");
     let partial = create_partial(file)?;

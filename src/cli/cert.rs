@@ -36,7 +36,8 @@ const REVOKE: &str = "Example:
   kat-agent cert revoke alice    on all nodes, and for open connections too
 ";
 
-/// Words that an operator may mistake for a subcommand. A client so named needs `cert issue`.
+/// The words that `kat-agent cert NAME` rejects as client names, because the operator probably
+/// meant a subcommand. `cert issue NAME` accepts them.
 const VERBS: &str = "add ca-rotate cancel check create del delete describe disable drop expire \
                      export gen generate get help info init inspect invalidate issue lis list \
                      lists ls lsit lst make new print recreate refresh regenerate reissue reload \
@@ -92,7 +93,7 @@ enum CertCommand {
     RotateCa(RotateArgs),
 }
 
-/// Runs a command about certificates.
+/// Runs a subcommand of `kat-agent cert`.
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let FileArgs { out, ttl } = &args.files;
     let has_flags = out.is_some() || ttl.is_some();
@@ -176,7 +177,8 @@ fn list(global: &GlobalArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Revokes all certificates of a name. Fails if a running node still accepts them.
+/// Revokes all certificates with the common name `name`. Fails if a running node still accepts
+/// them.
 fn revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
     let revoked: RevocationResult =
         block_on(local_node(global.inputs())?.post("/certs/revoke", &name))??;

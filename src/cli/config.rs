@@ -48,7 +48,7 @@ const SCHEMA: &str = "Example:
   kat-agent config schema > cluster.schema.json
 ";
 
-/// The exit code of `apply` if a field was refused; the other fields were applied.
+/// The exit code of `config apply` if the cluster rejected a field. The other fields were applied.
 const EXIT_REFUSED: u8 = 12;
 
 /// The arguments of `kat-agent config`.
@@ -176,7 +176,8 @@ fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Outp
     Ok(out(text))
 }
 
-/// Applies a file to the running cluster.
+/// Applies a configuration file to the running cluster, or with `is_dry_run` only lists the
+/// changes.
 fn apply(
     inputs: &Inputs,
     file: Option<&Path>,
@@ -248,8 +249,8 @@ fn print(
     Ok(Output { out, err: notes.map(|note| format!("{note}\n")).collect(), exit: 0 })
 }
 
-/// Returns a note that the printed values are the local node's stored values, if the operator may
-/// have expected the file's values.
+/// Returns a note that `config print` shows the values stored by the local node, not those of the
+/// configuration file; `None` if the operator cannot have expected the file's values.
 fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
     let is_given = config.source.is_some() || !config.differences.is_empty();
     if !is_given || !config.is_of_node() {

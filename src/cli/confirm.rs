@@ -5,8 +5,9 @@ use std::io::{IsTerminal as _, stdin, stdout};
 use crate::global::print;
 use kat_server::errors::{Failure, Report};
 
-/// Requires the cluster's name as confirmation: from the command line (`given`), or else from a
-/// terminal prompt that starts with `about`. Any other name is an error.
+/// Makes the operator confirm a dangerous command with the cluster's name: from `--confirm`
+/// (`given`), or else at a terminal prompt that starts with the text `about`. Fails if the name is
+/// missing or wrong.
 pub(crate) async fn confirm(
     given: Option<&str>,
     cluster: &str,
@@ -28,7 +29,8 @@ pub(crate) async fn confirm(
     Err(Report::unconfirmed(what, cluster).into())
 }
 
-/// Reads what the operator types. If the input ends, the line is empty and confirms nothing.
+/// Reads one trimmed line from standard input. At the end of input it is empty, and confirms
+/// nothing.
 pub(crate) fn read_line() -> String {
     let mut line = String::new();
     stdin().read_line(&mut line).ok();

@@ -33,7 +33,7 @@ pub(crate) struct DashboardArgs {
     endpoints: EndpointArgs,
 }
 
-/// Prints the URL of the page, and serves it until a signal.
+/// Prints the URL of the status page, and serves the page until SIGINT or SIGTERM.
 pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
     let on_ready = |url: &str| match global.format() {

@@ -63,7 +63,8 @@ pub(crate) fn with_raw_bytes(argument: &str) -> String {
     chunks.flat_map(|chunk| [chunk.valid().to_owned(), key_text(chunk.invalid())]).collect()
 }
 
-/// Escapes the characters that would make a key look like a summary row, or like another key.
+/// Escapes a leading `(`, and a leading or trailing space, so that a key in the table cannot look
+/// like a summary row such as `(total)`, or like another key.
 fn name(prefix: &str) -> String {
     let prefix = prefix.strip_suffix(' ').map_or(prefix.to_owned(), |rest| format!("{rest}\\x20"));
     match prefix.as_bytes().first() {

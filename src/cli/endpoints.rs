@@ -32,7 +32,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The variable that makes etcdctl discover its endpoints in DNS, instead of using the default.
 const DISCOVERY_SRV: &str = "ETCDCTL_DISCOVERY_SRV";
 
-/// The advice for the operator if the data directory holds no node.
+/// The hint to use `--endpoints`, which is added to the error for a data directory without a kat
+/// node.
 pub(crate) const WITHOUT_NODE: &str =
     "for a member of `kat-agent etcd`, an embedded one or stock etcd, add --endpoints URL";
 
@@ -91,7 +92,8 @@ impl std::fmt::Debug for EndpointArgs {
 struct ConnectionValues(BTreeMap<&'static str, String>);
 
 impl EndpointArgs {
-    /// Returns the members that the flags or the variables name, or else the node of this machine.
+    /// Returns where to send a query: the members that the connection flags or `ETCDCTL_*`
+    /// variables name, or else the local node.
     pub(crate) fn target(&self, global: &GlobalArgs) -> Result<QueryTarget, Failure> {
         if let Some(remote) = self.remote(global)? {
             return Ok(QueryTarget::Remote(Arc::new(remote)));
@@ -105,7 +107,8 @@ impl EndpointArgs {
         Ok(QueryTarget::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
     }
 
-    /// Returns the members that the flags or the variables name; `None` means the local node.
+    /// Returns the members that the connection flags or `ETCDCTL_*` variables name; `None` means
+    /// that the command should use the local node.
     pub(crate) fn remote(&self, global: &GlobalArgs) -> Result<Option<RemoteCluster>, Failure> {
         let environment = self.environment()?;
         let means_node = || {
@@ -127,9 +130,9 @@ impl EndpointArgs {
         Ok(Some(self.values(&environment)?.connect()?))
     }
 
-    /// Returns the members for a command that never uses the local node and has no default
-    /// endpoint. A flag overrides its variable, because earlier releases of that command read no
-    /// variables.
+    /// Returns the members that the connection flags or `ETCDCTL_*` variables name, for `migrate
+    /// finish`, which uses neither the local node nor a default endpoint. Here a flag overrides its
+    /// variable, because earlier releases of that command read no variables.
     pub(crate) fn named_members(&self) -> Result<RemoteCluster, Report> {
         let mut environment = self.environment()?;
         for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
@@ -148,8 +151,9 @@ impl EndpointArgs {
         values.connect()
     }
 
-    /// Returns the environment variables. If no endpoints are named, adds the unset `ETCDCTL_*`
-    /// variables for this pod's own member, so that the pod's credentials go to no other server.
+    /// Returns the process's environment variables. In a StatefulSet's pod, it adds defaults for
+    /// the unset `ETCDCTL_*` variables that point at the pod's own member. It adds none if
+    /// endpoints are named, so that the pod's credentials go to no other server.
     fn environment(&self) -> Result<BTreeMap<String, String>, Report> {
         let (mut environment, flags) = (environment(), self.flags());
         let is_set = |name: &&str| {
@@ -182,7 +186,8 @@ impl EndpointArgs {
         ]
     }
 
-    /// Returns the flags for TLS and the user as etcdctl's variables, without any secret.
+    /// Returns the TLS flags and the user name as `ETCDCTL_*` variables, without any password or
+    /// token.
     pub(crate) fn credentials(&self) -> Vec<(String, String)> {
         let public = |(name, value): (&str, Option<String>)| match name {
             "user" => Some((variable(name), value?.split(':').next()?.to_owned())),

@@ -72,7 +72,8 @@ pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns etcdctl's variables for this node, or for all members.
+/// Returns the `ETCDCTL_*` variables that point etcdctl at this node, or at every member if `all`
+/// is set.
 pub(crate) fn variables(
     all: bool,
     global: &GlobalArgs,

@@ -20,7 +20,7 @@ const FINISH: &str = "/kat.migration.Migration/Finish";
 /// The timeout of the call that finishes the migration, in which all members read their stores.
 const FINISH_WITHIN: Duration = Duration::from_secs(200);
 
-/// How long the call is repeated while the cluster elects a leader or changes its members.
+/// How long the finish call is retried while the cluster elects a leader or changes its members.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -33,7 +33,7 @@ pub(crate) struct FinishArgs {
     endpoints: EndpointArgs,
 }
 
-/// Finishes the migration, and prints whether it was finished before.
+/// Finishes the migration from etcd, and prints whether it was already finished.
 pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let FinishResponse { cluster_id, was_finished } = block_on(finish(args))??;
     let cluster = ClusterId(cluster_id);
@@ -83,8 +83,8 @@ fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> R
     Err(Kind::UNCONFIRMED.report(what, fix))
 }
 
-/// Logs in, and returns a member's cluster ID and migration phase. If the member cannot check the
-/// login, this fails and the caller tries the next endpoint.
+/// Logs in, and asks a member for its cluster ID and whether its migration is already finished,
+/// without changing anything. If the login fails, the caller tries the next endpoint.
 async fn phase(member: &Connection, limit: Duration) -> Result<FinishResponse, Status> {
     let login = timeout(limit, Box::pin(retry(|| member.log_in(), lacks_quorum))).await;
     login.map_err(|_elapsed| Status::deadline_exceeded("timed out"))??;

@@ -66,7 +66,7 @@ impl GlobalArgs {
         if self.json { Format::Json } else { self.output }
     }
 
-    /// Prints a result in the chosen format.
+    /// Prints a command's result: `json` if the output format is JSON, and otherwise `text`.
     pub(crate) fn show(&self, json: &impl Serialize, text: impl Display) {
         match self.format() {
             Format::Json => print(serde_json::json!(json)),
@@ -74,7 +74,8 @@ impl GlobalArgs {
         }
     }
 
-    /// Prints a query's result in the chosen format, and names the member that answered, if any.
+    /// Prints a query's result as `json` or `text`, depending on the output format. If `asked` is
+    /// given, the output also names that member as the one that answered.
     pub(crate) fn show_answer(
         &self,
         asked: Option<&PingResponse>,
@@ -121,7 +122,8 @@ impl GlobalArgs {
         Some(arguments)
     }
 
-    /// Returns the inputs of the configuration from the global flags and the environment.
+    /// Collects the sources from which the configuration is loaded: the `--config` file, the
+    /// overrides from global flags, and the environment variables.
     pub(crate) fn inputs(&self) -> Inputs {
         let named = |flag: &str, field: &str, value: &Option<String>| {
             value.as_ref().map(|value| Override::of_flag(flag, field, value))
@@ -157,13 +159,15 @@ pub(crate) fn escaped(text: &str) -> String {
     text.split('\n').map(cells).collect::<Vec<_>>().join("\n")
 }
 
-/// Prints lines to standard output, [`escaped`]. `println!` would panic if the reader has exited,
-/// as `head` does, or if the terminal is closed.
+/// Prints text to standard output with its control characters [`escaped`], and ignores write
+/// errors. `println!` would panic if the reader has exited, as `head` does, or if the terminal is
+/// closed.
 pub(crate) fn print(text: impl Display) {
     writeln!(io::stdout(), "{}", escaped(&text.to_string())).ok();
 }
 
-/// Prints a line that a shell evaluates. The line is escaped only on a terminal.
+/// Prints a line for a shell to `eval`. Control characters are escaped only if standard output is a
+/// terminal.
 pub(crate) fn print_for_shell(text: &str) {
     match io::stdout().is_terminal() {
         true => print(text),
@@ -171,7 +175,7 @@ pub(crate) fn print_for_shell(text: &str) {
     }
 }
 
-/// Prints lines to standard error, [`escaped`].
+/// Prints text to standard error with its control characters [`escaped`], and ignores write errors.
 pub(crate) fn print_error(text: impl Display) {
     writeln!(io::stderr(), "{}", escaped(&text.to_string())).ok();
 }

@@ -77,7 +77,8 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
     }
 }
 
-/// Describes the access that the removed machine keeps, through its certificate and the CA's key.
+/// Returns the output lines on whether a removed machine can still access the cluster, through its
+/// certificate or its copy of the CA's private key.
 fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
     let name = removal.name.escape_debug();
     let mut lines = Vec::new();

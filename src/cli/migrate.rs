@@ -72,7 +72,7 @@ struct CheckArgs {
     peer_trusted_ca_file: Option<PathBuf>,
 }
 
-/// Runs a subcommand, and prints its result.
+/// Runs a subcommand of `kat-agent migrate`, and prints its result.
 pub(crate) fn run(args: &MigrateArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let data_dir = || {
         let missing =

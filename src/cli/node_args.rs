@@ -64,7 +64,8 @@ pub(crate) struct NodeArgs {
 }
 
 impl NodeIdentityArgs {
-    /// Lets the process restart for a repair, as `kat-agent run` with these flags.
+    /// Records the arguments with which this process re-executes itself to repair a damaged store:
+    /// `kat-agent run` with the current flags.
     pub(crate) fn allow_restart(&self, global: &GlobalArgs) {
         let Some(mut arguments) = global.arguments() else { return };
         let name = self.node_name.iter().map(|name| format!("--node-name={name}"));
@@ -75,7 +76,8 @@ impl NodeIdentityArgs {
         allow_restart(arguments);
     }
 
-    /// Returns the inputs of the configuration from these flags and the global flags.
+    /// Collects the sources from which the configuration is loaded, with the overrides from the
+    /// node's flags and the global flags.
     pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
         let mut inputs = global.inputs();
         inputs.node_name.clone_from(&self.node_name);
@@ -91,13 +93,14 @@ impl NodeIdentityArgs {
 }
 
 impl NodeArgs {
-    /// Returns the inputs of the configuration from these flags and the global flags.
+    /// Collects the sources from which the configuration is loaded, with the overrides from the
+    /// node's flags and the global flags. Also records those flags for a restart of the process.
     pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
         self.description.allow_restart(global);
         self.description.inputs(global)
     }
 
-    /// Runs a node with the external store at the endpoints.
+    /// Runs a node that uses the external store at `--endpoints` instead of an embedded store.
     pub(crate) fn run_external(&self, purpose: Purpose, inputs: Inputs) -> Result<(), Failure> {
         let password = self.password_file.as_deref().map(password::read).transpose()?;
         let user = self.user.clone().zip(password);
@@ -109,8 +112,8 @@ impl NodeArgs {
     }
 }
 
-/// Prints the cluster and the next commands once the node is ready, if standard output is a
-/// terminal.
+/// Returns a callback that prints the cluster's name and suggested next commands once the node is
+/// ready, if standard output is a terminal.
 pub(crate) fn greet_when_ready() -> OnReady {
     Box::new(|ready: &ReadyInfo| {
         if stdout().is_terminal() {
@@ -120,8 +123,8 @@ pub(crate) fn greet_when_ready() -> OnReady {
     })
 }
 
-/// Returns the text printed when the node is ready. Its suggested commands work in a shell with
-/// this `PATH`, which may lack kat-agent and etcdctl.
+/// Returns the text that is printed when the node is ready. Its suggested commands work in a shell
+/// whose `PATH` is `path`, even if that lacks etcdctl or this executable (`program`).
 fn greeting(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
     let ReadyInfo { cluster, uid, node, client_urls, data_dir } = ready;
     let text = format!("\nCluster   {cluster}  (uid {uid})\nNode      {node}\n");

@@ -13,11 +13,11 @@ use kat_proto::units::size;
 use kat_server::errors::{Failure, Report};
 use kat_server::process::take_over_signals;
 
-/// How often the line on a terminal changes.
+/// How often the progress line is redrawn on a terminal.
 const CHANGE_EVERY: Duration = Duration::from_millis(100);
-/// The time between two lines without a terminal.
+/// How often a new progress line is printed if standard error is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// The characters of a whole bar.
+/// The width of the progress bar, in characters.
 const BAR_LENGTH: u64 = 20;
 /// The exit codes after SIGINT and SIGTERM.
 const INTERRUPTED: u8 = 130;
@@ -78,13 +78,14 @@ async fn either(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
     }
 }
 
-/// Reads what the operator types, which is nothing if the input ends.
+/// Reads one line from standard input, and exits the process at SIGINT or SIGTERM. At the end of
+/// input the line is empty.
 pub(crate) async fn read_line() -> String {
     read(crate::confirm::read_line).await
 }
 
-/// Runs a function that waits for input. After [`run`] a signal no longer ends the process by
-/// default, so this function exits at a signal.
+/// Runs the blocking input function `read`, and exits the process at SIGINT or SIGTERM. That is
+/// needed because [`run`] has replaced the default signal handlers.
 pub(crate) async fn read<T: Default + Send + 'static>(read: fn() -> T) -> T {
     let read = tokio::task::spawn_blocking(read);
     let terminated = async { signal(SignalKind::terminate()).ok()?.recv().await };
@@ -95,7 +96,7 @@ pub(crate) async fn read<T: Default + Send + 'static>(read: fn() -> T) -> T {
     }
 }
 
-/// The line that shows the progress.
+/// The progress line on standard error, with the state for computing the current step's speed.
 struct Line {
     is_terminal: bool,
     step: &'static str,
@@ -144,8 +145,8 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}{}]", part("#", full), part(" ", BAR_LENGTH - full))
 }
 
-/// Describes a step, such as `Saving 312MiB/980MiB  41MiB/s  16 s left`. The `recent` bytes took
-/// `time`.
+/// Formats a progress line, such as `Saving 312MiB/980MiB  41MiB/s  17 s left`. `done` and `total`
+/// are bytes, and the speed is `recent` bytes per `time`.
 fn describe(step: &str, done: u64, total: u64, recent: u64, time: Duration) -> String {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
     let speed = recent.saturating_mul(1000) / millis;

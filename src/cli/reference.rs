@@ -127,7 +127,7 @@ fn metrics() -> String {
     table(["metric", "members", "value"], rows)
 }
 
-/// Replaces the templates in the summary of an alert by placeholders.
+/// Replaces the Go template actions in a Prometheus alert's summary by placeholders for the manual.
 fn without_templates(summary: &str) -> String {
     let mut parts = summary.split("{{ ");
     let (mut text, mut is_skipped) = (parts.next().unwrap().to_owned(), false);

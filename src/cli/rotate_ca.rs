@@ -26,10 +26,11 @@ const EXAMPLES: &str = "Examples:
 Without a flag, the old CA is dropped unless a client on record has no certificate of the new one.
 ";
 
-/// The timeout for the node to publish its certificates. Commands also work without that step.
+/// The timeout for the local node to synchronise its certificate records with the cluster. Commands
+/// continue without that step if it times out.
 const PUBLISH_WITHIN: Duration = Duration::from_secs(3);
-/// The timeouts of a rotation step: while members make progress, and while only silent, outdated or
-/// stuck members remain.
+/// The timeouts of one step of a CA rotation: the normal one, and the shorter one for when all
+/// remaining members are unreachable, stuck or on an older version.
 const STEPS_WITHIN: Duration = Duration::from_secs(60);
 const STUCK_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(100);
@@ -49,7 +50,7 @@ pub(crate) struct RotateArgs {
     confirm: Option<String>,
 }
 
-/// Begins or continues the rotation.
+/// Runs `kat-agent cert rotate-ca`: begins a CA rotation, or resumes an unfinished one.
 pub(crate) fn run(args: &RotateArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let go = |goal| block_on(rotate_ca(global.inputs(), goal))?;
     if !args.dry_run {
@@ -132,7 +133,8 @@ async fn rotate_ca(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, 
     }
 }
 
-/// Fails if the local node runs an older version of kat, which would keep its key in a rotation.
+/// Fails if the local node runs an older version of kat, which would not replace its private key in
+/// a CA rotation.
 fn check_version(state: &RotationState) -> Result<(), Report> {
     if state.replaces_key {
         return Ok(());
@@ -142,8 +144,9 @@ fn check_version(state: &RotationState) -> Result<(), Report> {
     Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
 }
 
-/// Fails a repeated command if a former member has the current CA's key: the operator may have
-/// wanted a new rotation for that reason.
+/// Fails if a removed member has had the current CA's private key. It runs when `rotate-ca` only
+/// reports an earlier rotation, because the operator may have wanted a new rotation for that
+/// reason.
 fn check_not_exposed(state: &RotationState) -> Result<(), Report> {
     if state.exposed_to.is_empty() {
         return Ok(());

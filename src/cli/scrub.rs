@@ -34,7 +34,8 @@ Exit codes: 0; 10 a member could not finish; 11 damage, or stores that differ.
 /// The timeout for a member's response to one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// How long a scrubbing member may stay unreachable, such as for a restart, before it has failed.
+/// How long a member may stay unreachable during a scrub, such as for a restart, before the command
+/// reports it as failed.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 /// `kat-agent scrub ...`
@@ -45,7 +46,8 @@ pub(crate) struct ScrubArgs {
     endpoints: EndpointArgs,
 }
 
-/// One member's scrub result. A member that does not support scrubs has no outcome and no error.
+/// One member's result of a scrub (the integrity check of its files and store). A member that does
+/// not support scrubs has no outcome and no error.
 #[derive(Debug, Serialize)]
 struct MemberScrub {
     id: String,
@@ -80,7 +82,8 @@ pub(crate) fn run(args: &ScrubArgs, global: &GlobalArgs) -> Result<(), Failure> 
     Ok(check_results(&members)?)
 }
 
-/// Runs a scrub. If the command is stopped, the members continue.
+/// Starts a scrub on all members, and polls until each has a result. Returns the results and the
+/// member that was queried. If the command is interrupted, the members continue to scrub.
 async fn scrub(
     target: QueryTarget,
     progress: Progress,

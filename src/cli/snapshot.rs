@@ -369,7 +369,8 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
     Ok(())
 }
 
-/// Hands a snapshot to this pod's member, which has no data yet and so needs no confirmation.
+/// Passes a snapshot to the member in this Kubernetes pod, which is waiting to restore one. The
+/// member has no data yet, so the command needs no confirmation.
 async fn upload(
     args: &RestoreArgs,
     options: RestoreOptions,

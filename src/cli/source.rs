@@ -113,9 +113,9 @@ impl SourceArgs {
         }
     }
 
-    /// Returns the member that the flags name, or the local node. If there is neither, returns the
-    /// member on etcd's default endpoint, provided that it uses the archive named in the
-    /// environment.
+    /// Returns the member to query about the archive: the one that the connection flags name, or
+    /// the local node. Failing both, it is the member on etcd's default endpoint, if that member
+    /// uses the archive named in the environment.
     pub(crate) async fn member(
         &self,
         endpoints: &EndpointArgs,
@@ -135,8 +135,8 @@ impl SourceArgs {
         }
     }
 
-    /// Chooses to query a member, or to read the archive directly if the flags name one or no
-    /// member runs.
+    /// Chooses how a command reads the archive: through a member, or directly if the flags name an
+    /// archive or a timeline, or if no member answers.
     pub(crate) async fn choose(
         &self,
         endpoints: &EndpointArgs,
@@ -160,8 +160,8 @@ impl SourceArgs {
     }
 }
 
-/// Sends a member a query that reads the archive or the history. Returns the answer, and which
-/// member gave it.
+/// Sends the query `name`, which reads the archive or a key's history, to a member with the timeout
+/// `limit`. Returns the answer, and which member gave it.
 pub(crate) async fn query_member<A: DeserializeOwned>(
     target: &QueryTarget,
     name: &str,
@@ -172,7 +172,7 @@ pub(crate) async fn query_member<A: DeserializeOwned>(
     Ok((answer?, Some(asked)))
 }
 
-/// Opens an archive whose reads count in `progress`, and stop if the command is interrupted.
+/// Opens an archive. Its reads are counted in `progress`, and stop if the command is interrupted.
 pub(crate) fn open(settings: &Settings, progress: &Progress) -> Result<Archive, Error> {
     let (counters, stop) = progress.share("Reading the archive");
     let mut archive = Archive::open(settings, stop)?;

@@ -4,7 +4,8 @@ use unicode_width::UnicodeWidthChar as _;
 
 use kat_server::log::printable;
 
-/// The maximum column width. A wider cell shifts only the rest of its own row.
+/// The maximum width of a table column, in terminal cells. A longer value does not widen its
+/// column, and shifts only the rest of its own row.
 pub(crate) const WIDTH_MAX: usize = 100;
 /// The number of spaces between two columns.
 pub(crate) const GAP: usize = 2;
@@ -15,7 +16,8 @@ pub(crate) fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -
     align(&[headings.map(str::to_owned).into()].into_iter().chain(escaped).collect::<Vec<_>>())
 }
 
-/// Aligns one or more lines with the same number of printable cells.
+/// Formats rows of cells as lines with aligned columns. There must be at least one row, and all
+/// rows must have the same number of cells, without control characters.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     let widest = |at: usize| {
         let widths = lines.iter().map(|row| width(&row[at]));

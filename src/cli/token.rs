@@ -61,7 +61,7 @@ enum TokenCommand {
     },
 }
 
-/// Runs a command about tokens.
+/// Runs a subcommand of `kat-agent token`, which manages join tokens.
 pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let inputs = global.inputs();
     match &args.command {

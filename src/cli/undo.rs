@@ -86,7 +86,8 @@ pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     report.loss().map_or(Ok(()), |loss| Err(loss.into()))
 }
 
-/// Describes the outcome for a number of keys.
+/// Returns a phrase such as `3 keys came back` for `count` keys with this undo outcome. It is in
+/// the past tense if the undo was carried out (`is_done`).
 fn phrase(outcome: Outcome, count: usize, is_done: bool) -> String {
     let one = count == 1;
     let (keys, is, was, has, s) =

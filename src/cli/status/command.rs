@@ -36,7 +36,7 @@ different clusters).
 
 /// The exit code if the node does not run.
 const EXIT_STOPPED: u8 = 3;
-/// The exit codes of `--check`.
+/// The exit codes of `status --check` for a degraded and for a critical cluster.
 const EXIT_DEGRADED: u8 = 20;
 const EXIT_CRITICAL: u8 = 21;
 
@@ -142,7 +142,7 @@ fn cluster(status: &Verdict, width: usize) -> String {
     text
 }
 
-/// The table of the members, without the last columns if they do not fit.
+/// Formats the table of members, and drops columns from the right until it fits into `width`.
 fn members(status: &Verdict, width: usize) -> String {
     let mut rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
     let mut columns = COLUMNS;

@@ -56,7 +56,7 @@ pub(super) struct TopAnswer {
     pub(super) asked: PingResponse,
 }
 
-/// A column of the table.
+/// A column of the `top` table: its heading, its minimum width, and how it formats a row's cell.
 pub(super) struct Column {
     pub(super) heading: &'static str,
     /// The minimum width that the column keeps, as long as another column can be dropped instead.
@@ -70,7 +70,8 @@ enum Content {
 }
 
 impl TopAnswer {
-    /// Returns the table, followed by its source and its notes.
+    /// Formats the table, followed by a line on which members the data comes from, and any
+    /// warnings.
     pub(super) fn text(&self, width: Option<usize>) -> String {
         let table = table(self.top.by, &Vec::from_iter(&self.top.rows), &WORK, width);
         let notes = [self.source()].into_iter().chain(self.notes());
@@ -85,7 +86,8 @@ impl TopAnswer {
         format!("Asked {}: the last {seconds:.0}s of {}{missing}", self.asked, members.join(", "))
     }
 
-    /// Returns a line for each missing member, and one for estimates.
+    /// Returns the warnings below the table: one for each member whose load is missing, and one if
+    /// the figures are estimates.
     pub(super) fn notes(&self) -> Vec<String> {
         let estimate =
             "~  an estimate, which may be too low: there were too many rows to count all";
@@ -119,7 +121,7 @@ impl Column {
     }
 }
 
-/// Returns the columns of a view.
+/// Returns the table columns for the `top` view that groups the load by `by`.
 pub(super) fn of(by: LoadGrouping) -> &'static [Column] {
     match by {
         LoadGrouping::Prefix => &[PREFIX, OP, CALLS, IN, OUT, P99, WORK, CLIENT],
@@ -129,7 +131,8 @@ pub(super) fn of(by: LoadGrouping) -> &'static [Column] {
     }
 }
 
-/// Formats the table to fit `width`. The first column and the sort column are never dropped.
+/// Formats the `top` table to fit into `width` terminal columns. The first column and the sort
+/// column (`order`) are never dropped.
 pub(super) fn table(
     by: LoadGrouping,
     rows: &[&Row],

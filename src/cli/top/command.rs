@@ -24,10 +24,12 @@ Rates are means of the last minute, over all members. WORK is a row's share of t
 that all calls have caused; the last seconds count most.
 ";
 
-/// The time between two queries, and the longest wait before a signal or an answer is handled.
+/// The interval at which the interactive `top` view refreshes its data, and the longest wait for a
+/// key press before it handles signals and query results.
 const QUERY_EVERY: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// How long the member that merges the table may take, besides waiting for the other members.
+/// The time that the queried member gets to merge the load statistics of all members, in addition
+/// to its timeout for their answers.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The default number of rows fetched for the interactive view, to scroll, sort and filter.

@@ -21,7 +21,7 @@ pub(super) const KEYS: &str = "Keys:
 
 const HINTS: &str = "q quit  Tab view  / filter  s sort  p pause  ? help";
 
-/// The views, with their names for `--by`.
+/// The views of `top`: each grouping of the load, with its name for `--by`.
 pub(super) const VIEWS: [(LoadGrouping, &str); 4] = [
     (LoadGrouping::Prefix, "prefix"),
     (LoadGrouping::Client, "client"),
@@ -41,7 +41,7 @@ pub(super) struct Screen {
     pub(super) is_paused: bool,
     pub(super) mode: Mode,
     filter: String,
-    /// The sort column, as an offset from the column WORK among the numeric columns.
+    /// The sort column, as an offset among the view's numeric columns; 0 is the column `WORK`.
     sort: isize,
     selected: usize,
     /// The index of the first visible row; `page` is the number of rows that fit on the screen.

@@ -17,12 +17,13 @@ use termina::{Event, PlatformTerminal, Terminal as _};
 
 use kat_server::process::take_over_signals;
 
-/// Selects the alternate screen, hides the cursor, and turns line wrapping off: a terminal may
-/// draw a character wider than Unicode says.
+/// The escape sequence that selects the alternate screen, hides the cursor, and turns line wrapping
+/// off, because a terminal may draw a character wider than Unicode says.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[m\r\n\x1b[?7h\x1b[?25h\x1b[?1049l";
 
-/// The terminal of standard output.
+/// The terminal that the interactive `top` view draws on and reads keys from. Dropping it restores
+/// the terminal's normal mode.
 pub(super) struct Terminal {
     signals: Signals,
     keyboard: Option<PlatformTerminal>,
