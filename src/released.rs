@@ -4,7 +4,7 @@
 //! Each item is named, so that what the inner crates share among themselves is not exported. For
 //! the same reason, a method or field that is hidden from the documentation is not promised.
 
-/// A node and its commands, and the drop-in for etcd.
+/// The commands of a kat node, and the drop-in replacement for the etcd server.
 pub mod agent {
     pub use kat_node::{
         Alarm, AuthorityFacts, Backup, Checks, ClientFiles, ClusterStatus, DiskSpace, Fault,
@@ -29,7 +29,7 @@ pub mod agent {
     pub use kat_server::process::{exit_on_panic, raise_open_files, yield_to_others};
     pub use kat_wire::api::ETCD_VERSION;
 
-    /// The file `cluster.kat`.
+    /// Loads and validates the cluster configuration file `cluster.kat`.
     pub mod config {
         pub use kat_server::config::{
             Address, Change, Changes, Config, ConfigSource, Difference, EXAMPLE, Effect, Inputs,
@@ -50,13 +50,13 @@ pub mod api {
     };
 }
 
-/// The command line.
+/// The entry point of the `kat-agent` command line.
 #[cfg(feature = "program")]
 pub mod cli {
     pub use kat_cli::main;
 }
 
-/// Raft and its log.
+/// The raft state machine and its durable log.
 pub mod consensus {
     pub use kat_core::consensus::{
         Change, Committed, Core, Damaged, FAMILIES, Fetch, Fetched, Identity, Log, LogWrite,
@@ -65,40 +65,40 @@ pub mod consensus {
     };
 }
 
-/// The URLs of listeners.
+/// Parsed URLs of listeners: TCP addresses or Unix sockets, with or without TLS.
 pub mod endpoint {
     pub use kat_proto::endpoint::{BadUrl, Endpoint, Socket};
 }
 
-/// Sorted rows on disk.
+/// The storage engines, which keep sorted key-value rows in RocksDB or in memory.
 pub mod engine {
     pub use kat_core::engine::{
         Batch, Change, Damage, Engine, Family, Frozen, Gap, Generations, Memory, MemoryGenerations,
         Options, Rocks, RocksGenerations, Visit,
     };
 
-    /// etcd's database files.
+    /// Reads and writes etcd's bbolt database files.
     pub mod bolt {
         pub use kat_core::engine::bolt::{Item, Writer, meta, read, write};
     }
 }
 
-/// Typed numbers.
+/// The types of cluster, member, lease and proposal IDs, and of log indexes, terms and revisions.
 pub mod ids {
     pub use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, ProposalId, Revision, Term};
 }
 
-/// Generated messages.
+/// The generated protobuf messages and gRPC services of etcd and kat.
 pub mod proto {
     pub use kat_proto::{authpb, etcdserverpb, health, mvccpb, v3electionpb, v3lockpb};
 
-    /// kat's own formats.
+    /// The protobuf messages of kat's raft log entries and peer protocol.
     pub mod kat {
         pub use kat_proto::kat::{log, peer};
     }
 }
 
-/// The running member.
+/// A running member: the threads and handles that connect raft to the store.
 pub mod replica {
     pub use kat_core::replica::{
         Applier, Clock, Counters, Driver, Engines, Failure, FoundError, GENESIS, Holder, Identity,
@@ -108,9 +108,9 @@ pub mod replica {
         last_log_entry, open, rename_cluster, start,
     };
 
-    /// The files of stock etcd.
+    /// Conversion between kat's data and the files of stock (unmodified) etcd.
     pub mod etcd {
-        /// A migration without a disk.
+        /// Migration from and back to etcd with all files in memory, for tests.
         pub mod in_memory {
             pub use kat_core::replica::stock::in_memory::{
                 EtcdFiles, begin_compatible, export, finish, import,
@@ -119,7 +119,7 @@ pub mod replica {
     }
 }
 
-/// The state machine.
+/// The key-value store: the state machine to which raft applies its log entries.
 pub mod store {
     pub use kat_core::store::{
         Access, AccountChange, Answer, Applied, Caller, Changes, Damaged, Denied, ENGINE, Event,
