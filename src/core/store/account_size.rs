@@ -8,7 +8,8 @@ use prost::Message;
 use super::command::{AccountChange, Request};
 use super::reader::Reader;
 
-/// bbolt's maximum key length. etcd exits when it stores a user or role with a longer name.
+/// The longest user or role name, in bytes. It is bbolt's maximum key length: etcd exits when it
+/// stores a longer name.
 pub(super) const NAME_BYTES_MAX: usize = 32_768;
 
 /// The size limit for the permissions of a role, and for the role names of a user. Each user or
@@ -16,7 +17,8 @@ pub(super) const NAME_BYTES_MAX: usize = 32_768;
 const GRANTS_BYTES_MAX: usize = 16 << 20;
 
 impl Reader {
-    /// Returns whether a request would make a user or a role too large.
+    /// Returns whether a request would exceed the limit on a user's or role's name, or on the total
+    /// size of its grants.
     pub(crate) fn exceeds_account_size(&self, request: &Request) -> bool {
         let Request::Accounts(accounts) = request else { return false };
         match &accounts.change {

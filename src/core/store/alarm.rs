@@ -30,7 +30,8 @@ impl AlarmKind {
     const NO_SPACE: AlarmKind = AlarmKind::of(AlarmType::Nospace as i32);
     const NONE: AlarmKind = AlarmKind::of(AlarmType::None as i32);
 
-    /// Returns the type with this number. CORRUPT sorts first, then NOSPACE, then unknown types.
+    /// Returns the alarm type with this number in etcd's API. CORRUPT sorts first, then NOSPACE,
+    /// then unknown types.
     const fn of(number: i32) -> AlarmKind {
         let rank = match number {
             2 => 0,
@@ -106,7 +107,7 @@ impl Alarms {
     }
 }
 
-/// Writes the row of an alarm.
+/// Adds the row of an active alarm to `batch`.
 pub(super) fn write(alarm: &AlarmMember, batch: &mut Batch) {
     batch.put(ALARMS, &key((AlarmKind::of(alarm.alarm), alarm.member_id)), &[]);
 }

@@ -31,7 +31,8 @@ use kat_proto::kat::archive::Revision;
 /// The store's settings that may differ between members. None of them changes a command's outcome.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The quota of this member in bytes: 0 is 2 GiB, negative is none.
+    /// This member's storage quota, in bytes. 0 selects the default of 2 GiB, and a negative value
+    /// means unlimited.
     pub quota_bytes: i64,
     /// The size limit of the in-memory cache of current values, in bytes.
     pub cache_bytes: usize,
@@ -73,7 +74,7 @@ impl Store {
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
         newer.shared.set_policy(self.shared.policy.read().clone());
-        // A snapshot in etcd's form does not name the release of the stock members.
+        // A snapshot in etcd's format does not say which release the stock etcd members run.
         let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
         newer.set_stock_release(stock, &mut batch);
         if !batch.is_empty() {
@@ -89,8 +90,8 @@ impl Store {
         self.apply_stamped(index, term, data, &mut Vec::new(), &mut Vec::new())
     }
 
-    /// Applies an entry like `apply`. Also appends to `authors` the time and author of each
-    /// revision whose command has a stamp, and to `costs` the work that each command took.
+    /// Applies an entry like `apply`. Also appends to `authors` the time and author of each new
+    /// revision, if its command records them, and to `costs` each command's work.
     pub(crate) fn apply_stamped(
         &mut self,
         index: LogIndex,
@@ -225,7 +226,7 @@ impl Store {
             }
             Request::ClusterVersion(version) => {
                 self.shared.state.write().members.set_cluster_version(version, &mut work.batch);
-                // Once a migration is finished, the rules of stock etcd's release no longer apply.
+                // Once a migration is finished, the stock etcd release's rules no longer apply.
                 let stock = self.shared.state.read().stock;
                 self.set_stock_release(stock, &mut work.batch);
                 Ok(Reply::Done)
@@ -374,7 +375,8 @@ impl Store {
         })
     }
 
-    /// Deletes the next slice of compacted rows. Returns true while there is more to purge.
+    /// Deletes the next batch of rows that a compaction has made unreadable. Returns true while
+    /// there are more to delete.
     pub fn purge(&mut self) -> bool {
         let has_more = self.jobs.purge(&self.shared);
         self.shared.review_prefixes();
@@ -386,15 +388,15 @@ impl Store {
         self.jobs.has_leftovers
     }
 
-    /// Schedules another purge if the last one kept rows and the store is nearly full. Returns true
-    /// if there is something to purge.
+    /// Schedules another purge of compacted rows if the last purge kept some and the store is
+    /// nearly full. Returns true if a purge is pending.
     pub(crate) fn maybe_repeat_purge(&mut self) -> bool {
         self.jobs.maybe_repeat(&self.shared)
     }
 
-    /// Discards the hashes of replayed compactions. Call it once the committed entries have been
-    /// replayed at startup. etcd makes a compaction durable before it answers, so after a crash
-    /// etcd has none of those hashes either.
+    /// Discards the HashKV results of compactions that were replayed from the raft log. Call it at
+    /// startup, after the replay. etcd makes a compaction durable before it answers, so after a
+    /// crash etcd lacks those hashes too.
     pub fn catch_up(&mut self) {
         self.jobs.forget_hashes();
     }
@@ -404,7 +406,7 @@ impl Store {
         self.jobs.take_finished()
     }
 
-    /// Resets the high-water mark of the allocated size (defragmentation).
+    /// Resets the reported database size to the size in use, as a defragmentation does in etcd.
     pub fn settle(&mut self) {
         let mut state = self.shared.state.write();
         state.allocated = state.bytes_in_use();

@@ -40,7 +40,8 @@ pub(super) const AUTH_ENABLED_KEY: &[u8] = b"on";
 pub(super) const AUTH_REVISION_KEY: &[u8] = b"revision";
 
 impl ReducedAccess {
-    /// Returns whose read access a change may reduce, judging by the request alone.
+    /// Returns the users who may lose read access through `change`, judging by the request alone;
+    /// `None` if no user can.
     fn by(change: &Change) -> Option<ReducedAccess> {
         match change {
             Change::UserChangePassword(request) => Some(ReducedAccess::Of(request.name.clone())),
@@ -123,12 +124,13 @@ impl AuthStore {
         self.has_empty_keys = all.any(|permission| permission.key.is_empty());
     }
 
-    /// Whether a role has a permission with an empty key, which only an import can bring.
+    /// Whether any role has a permission with an empty key. Only an imported snapshot can contain
+    /// such a permission.
     pub(super) fn has_empty_keys(&self) -> bool {
         self.has_empty_keys
     }
 
-    /// The permissions of a user, in the order of its roles.
+    /// Returns the permissions of all of a user's roles, role by role and without merging them.
     pub(super) fn permissions_of_user(&self, name: &str) -> impl Iterator<Item = &Permission> {
         let names = self.users.get(name).into_iter().flat_map(|user| &user.roles);
         names.filter_map(|role| self.roles.get(role)).flat_map(|role| &role.key_permission)

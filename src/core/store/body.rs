@@ -42,7 +42,7 @@ impl<'a> KeyValueRef<'a> {
         Some(body)
     }
 
-    /// Appends all fields but the value.
+    /// Appends the protobuf encoding of the `KeyValue`, without its value, to `out`.
     pub(super) fn encode_without_value(&self, out: &mut Vec<u8>) {
         let &KeyValueRef { key, create_revision, mod_revision, version, lease, .. } = self;
         encode_key(key, out);
@@ -61,8 +61,8 @@ fn slice<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     bytes.split_off(..len)
 }
 
-/// Encodes `kv` with `key` as its key. The key and value of `kv` then point into the encoded bytes,
-/// so that a copy in the cache does not keep the whole raft entry in memory.
+/// Encodes `kv` with `key` as its key. Also repoints the key and value of `kv` into the returned
+/// bytes, so that caching `kv` does not keep the whole raft entry in memory.
 pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
     let room = encoded_len(key.len()) + kv.encoded_len();
     let mut bytes = Vec::with_capacity(room);

@@ -20,8 +20,8 @@ pub type Request = log::command::Request;
 /// A request that changes users, roles, permissions or the auth status, or that logs in.
 pub type AccountChange = log::accounts::Change;
 
-/// The user or agent that sent a command. The default is a client without a user,
-/// which is right while authentication is off.
+/// The user or kat agent that sent a command. The default is an anonymous client, as used while
+/// authentication is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// The user's name.
@@ -38,9 +38,9 @@ impl Caller {
         Caller { is_agent: true, ..Caller::default() }
     }
 
-    /// Returns the caller for an agent that has forced a single-member cluster. Its compaction may
-    /// name a future revision, at which the store then continues. No other agent command has a
-    /// user.
+    /// Returns the caller that an agent uses after it has forced a single-member cluster. This
+    /// caller may compact at a future revision, which raises the store's revision. It is the only
+    /// agent caller with a user name.
     #[doc(hidden)]
     pub fn recovery() -> Caller {
         Caller { user: "recover".to_owned(), ..Caller::agent() }
@@ -67,7 +67,8 @@ pub enum Reply {
     LeaseCheckpoint(pb::LeaseCheckpointResponse),
     /// The response to a request that lists, raises or clears alarms.
     Alarm(pb::AlarmResponse),
-    /// The response to a change of users, roles or permissions: the unchanged keyspace revision.
+    /// The response to a change of users, roles or permissions. The field is the keyspace revision,
+    /// which such a change does not raise.
     Accounts(i64),
     /// The response to a login.
     Token {
@@ -130,13 +131,14 @@ pub fn begin_entry() -> Vec<u8> {
     log::Entry { format: ENTRY_FORMAT, commands: Vec::new() }.encode_to_vec()
 }
 
-/// Appends a command to the bytes of an entry, or to an empty vector: the
-/// result is the encoded `commands` field, so that entries are concatenations.
+/// Appends an encoded command to `out`, which is an encoded entry or an empty vector. An entry is
+/// the result of `begin_entry`, followed by any number of such commands.
 pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, request: Request) {
     append_stamped(out, id, caller, request, None);
 }
 
-/// Appends a command like `append_command`, with an optional stamp of its time and origin.
+/// Appends a command like `append_command`. `stamp` optionally records the command's time and
+/// client address, for backups.
 pub(crate) fn append_stamped(
     out: &mut Vec<u8>,
     id: ProposalId,
@@ -175,12 +177,12 @@ struct CommandId {
     id: Option<log::ProposalId>,
 }
 
-/// A decoded command: its proposal ID, its caller and request unless those are undecodable, and its
-/// stamp.
+/// A decoded command: its proposal ID; its caller and request, or `None` if those cannot be
+/// decoded; and its time and client address, if recorded.
 type Command = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
 
-/// Returns whether this version can apply an entry. A member crashes on an unknown entry in its
-/// log, so a raft leader refuses such a proposal from a newer member or from another program.
+/// Returns whether this kat release can apply a raft log entry. A member crashes on an unknown
+/// entry, so the raft leader refuses such a proposal from a newer member or another program.
 pub fn is_known_entry(data: &Bytes) -> bool {
     if is_etcd_entry(data) { is_readable(data) } else { parse_entry(data).is_ok() }
 }

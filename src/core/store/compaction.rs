@@ -19,14 +19,14 @@ use super::schema::{META, REVISIONS, decode_i64, meta, revision_start};
 use super::view::SharedStore;
 use crate::engine::Batch;
 
-/// About the most rows, deleted by earlier purges, that one slice may span. The engine has to skip
-/// each deleted row until it has rewritten its files.
+/// The approximate limit on already deleted rows that one purge step may scan past. The engine has
+/// to skip each deleted row until it has rewritten its files.
 const SLICE_REMOVED_MAX: u64 = 10_000;
-/// The most slice boundaries kept in `PurgeQueue::stops`, which is in memory only. The oldest is
-/// dropped first: the engine has rewritten those files long since.
+/// The most revisions kept in `PurgeQueue::stops`, at which purge steps end early. The oldest is
+/// dropped first, because the engine has long since rewritten its files.
 const SLICE_BOUNDARIES_MAX: usize = 1000;
-/// The most bytes that one slice of a purge reads, while the next entry waits. For a large, split
-/// row only the stub is read.
+/// The most bytes that one purge step reads, during which the next raft entry waits. A large value
+/// that is stored separately is not read.
 const SLICE_BYTES_MAX: usize = 1 << 20;
 /// The most compactions that wait for their purge: the running one and the newest. The newest purge
 /// covers any compaction in between.
@@ -44,7 +44,8 @@ pub(super) struct PurgeQueue {
     slice_rows_max: usize,
     /// Whether the last purge kept compacted rows for range responses that were still being sent.
     pub(super) has_leftovers: bool,
-    /// Revisions at which a slice ends, because earlier purges have deleted many rows just below.
+    /// Revisions at which a purge step ends early, because earlier purges have deleted many rows
+    /// just below them.
     stops: BTreeSet<i64>,
     /// The last finished purge, until [`PurgeQueue::take_finished`] returns it.
     finished: Option<FinishedPurge>,
@@ -52,8 +53,8 @@ pub(super) struct PurgeQueue {
 
 struct PurgeJob {
     to: i64,
-    /// The older revisions whose rows stay for unfinished range responses; `None` until the purge
-    /// begins.
+    /// The revisions below the compact revision at which unfinished range responses still read, and
+    /// whose rows therefore stay; `None` until the purge begins.
     listed: Option<Vec<i64>>,
     /// The number of rows deleted so far.
     removed: u64,
@@ -101,8 +102,8 @@ impl PurgeQueue {
         Ok(())
     }
 
-    /// Repeats the last purge if it has left rows in a store that is nearly full: without writes,
-    /// there is no later revision to compact. Returns whether a purge is to be done.
+    /// Repeats the last purge if it kept compacted rows and the store is nearly full: without
+    /// writes, no later compaction would remove them. Returns whether a purge is pending.
     pub(super) fn maybe_repeat(&mut self, shared: &SharedStore) -> bool {
         if self.has_leftovers
             && self.queue.is_empty()
@@ -113,7 +114,7 @@ impl PurgeQueue {
         !self.queue.is_empty()
     }
 
-    /// Purges one slice of rows. Returns whether there is more to purge.
+    /// Runs one bounded step of the oldest pending purge. Returns whether there is more to purge.
     pub(super) fn purge(&mut self, shared: &Arc<SharedStore>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
@@ -167,7 +168,8 @@ impl PurgeJob {
         PurgeJob { to, listed: None, removed: 0, next: Vec::new(), hasher, is_whole }
     }
 
-    /// Purges the next slice of rows. Returns true if the purge is complete.
+    /// Scans up to `rows_max` more rows, and adds the deletions of compacted rows to `batch`.
+    /// Returns true if the purge is complete.
     fn purge_slice(
         &mut self,
         shared: &SharedStore,

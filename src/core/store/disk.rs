@@ -26,7 +26,7 @@ impl Reader {
         self.shared().state.read().stored_bytes()
     }
 
-    /// Estimates the bytes that [`Reader::write_stream`] writes.
+    /// Estimates the size of the snapshot stream that [`Reader::write_stream`] writes, in bytes.
     #[doc(hidden)]
     pub fn stream_bytes(&self) -> u64 {
         match SPLIT_STREAM_FORMAT <= self.format() {
@@ -89,7 +89,8 @@ impl Reader {
             || self.convert(STEP_BYTES)
     }
 
-    /// Returns whether the disk is nearly full, and needs a rewrite to free deleted rows.
+    /// Returns whether the disk is nearly full, so that SST files must be rewritten to free the
+    /// space of deleted rows.
     pub(crate) fn awaits_space(&self) -> bool {
         self.shared().engine.awaits_reclaim(self.stored_bytes())
     }
@@ -113,7 +114,7 @@ impl Reader {
         let in_use = self.stored_bytes();
         // Clone the `Arc`, so that the store can be replaced during the rewrite.
         let shared = Arc::clone(&self.shared());
-        // Require a quarter more, because clients continue to write.
+        // Require 25% extra free space, because clients continue to write.
         let has_room = |bytes| shared.engine.free_bytes() >= bytes + bytes / 4;
         let fits = || match self.is_frozen() {
             true => has_room(in_use.max(shared.engine.disk_bytes())) && !self.awaits_space(),

@@ -32,16 +32,15 @@ pub struct Event {
 pub struct Changes {
     /// The revision at which the events happened.
     pub revision: Revision,
-    /// The events. Empty only if a lease has ended with more keys than the memory limit allows
-    /// events for; those events must be read from the history.
+    /// The revision's events. Empty if they were dropped to save memory, when a lease with very
+    /// many keys ended; they must then be read from the history.
     pub events: Vec<Event>,
 }
 
 /// A batch of past events, and the revision at which to continue reading.
 #[derive(Clone, Debug, PartialEq)]
 pub struct History {
-    /// The revisions at which something matched, ascending, with the matching
-    /// events alone.
+    /// The events that match the requested key range, grouped by revision in ascending order.
     pub changes: Vec<Changes>,
     /// The first revision that has not been read yet. At the end of the history, it is greater than
     /// the store's revision.

@@ -86,8 +86,8 @@ impl PermissionChecker<'_> {
         })
     }
 
-    /// Checks that the caller is logged in, and is root or has permissions that satisfy
-    /// `are_allowed`.
+    /// Checks that the caller is logged in, and either has the role `root` or has permissions for
+    /// which `are_allowed` returns true.
     fn keys(&self, are_allowed: impl Fn(&MergedPermissions) -> bool) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
@@ -277,8 +277,8 @@ fn is_mutation(request: &Request) -> bool {
     }
 }
 
-/// Returns the bytes that a request may add, as etcd estimates them. A request that adds none is
-/// never refused for lack of space.
+/// Returns the bytes that a request may add to the store, as etcd's quota check estimates them. A
+/// request that adds none is never refused for lack of space.
 pub fn cost(request: &Request) -> u64 {
     match request {
         Request::Put(put) => put_cost(put),

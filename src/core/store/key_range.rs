@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// A range of keys: one key, half-open, or from a key on.
+/// A half-open range of keys, which may hold a single key or have no upper bound.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
     /// The first key of the range.

@@ -30,8 +30,8 @@ const TERM_MASK: u64 = (1 << (63 - SECONDS_BITS)) - 1;
 
 /// A lease checkpoint: the seconds that a lease had left, and the low bits of the leader's term.
 ///
-/// Commands and rows encode it as one negative number in place of the remaining TTL. Versions that
-/// make no checkpoints treat a negative remaining TTL as none, so they give the lease its full TTL.
+/// Commands and rows encode a checkpoint as one negative number in place of the remaining TTL. kat
+/// releases without checkpoints ignore a negative number, and give the lease its full TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) seconds: i64,
@@ -54,7 +54,7 @@ impl Checkpoint {
         -((self.term << SECONDS_BITS).cast_signed() | self.seconds)
     }
 
-    /// Decodes a checkpoint from a remaining TTL; `None` if the number is a plain TTL.
+    /// Decodes a checkpoint from a remaining-TTL field; `None` if the field holds plain seconds.
     pub(crate) fn decode(remaining: i64) -> Option<Checkpoint> {
         let bits = remaining.checked_neg().filter(|bits| *bits > 0)?;
         let seconds = bits & ((1 << SECONDS_BITS) - 1);

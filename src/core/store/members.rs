@@ -39,12 +39,13 @@ pub struct Members {
     /// The cluster's storage format: the newest format that its entries and rows may have.
     format: u32,
     downgrade: Option<String>,
-    /// Whether stock etcd may be a member.
+    /// Whether a migration from etcd is unfinished, so that stock etcd may be a member.
     pub(super) is_compatible: bool,
     /// Learners that older releases of etcd list as voters (`stock/votes.rs`). The set is in memory
     /// only, and affects no command's outcome.
     mislisted: BTreeSet<MemberId>,
-    /// The peer URLs from each member's last update without the learner flag. In memory only.
+    /// The peer URLs from each member's last update in etcd's format that lacked the learner flag.
+    /// The map is in memory only.
     requested_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
@@ -85,12 +86,12 @@ impl Members {
         Ok(())
     }
 
-    /// Adds a member without a check.
+    /// Adds or replaces a member in memory, without validation and without writing its row.
     pub(super) fn insert(&mut self, member: Member) {
         self.by_id.insert(MemberId(member.id), member);
     }
 
-    /// Adds the id of a removed member.
+    /// Records the ID of a removed member in memory, without writing its row.
     pub(super) fn insert_removed(&mut self, id: MemberId) {
         self.removed.insert(id);
     }
@@ -216,7 +217,8 @@ impl Members {
         Ok(())
     }
 
-    /// Records the learner flag of a member update that was logged in etcd's format.
+    /// Records a peer URL update in etcd's format. If `is_learner` is false for a learner, older
+    /// etcd releases now list that member as a voter.
     pub(super) fn note_update(&mut self, id: MemberId, is_learner: bool) {
         if is_learner {
             self.mislisted.remove(&id);
@@ -228,12 +230,14 @@ impl Members {
         }
     }
 
-    /// Returns the peer URLs from a member's last update without the learner flag.
+    /// Returns the peer URLs from a member's last update in etcd's format that lacked the learner
+    /// flag.
     pub(super) fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
         self.requested_urls.get(&id).cloned()
     }
 
-    /// Returns the members that were learners when their last update listed them as voters.
+    /// Returns the learners that older etcd releases list as voters, because their last peer URL
+    /// update lacked the learner flag.
     pub(super) fn mislisted(&self) -> impl Iterator<Item = MemberId> {
         self.mislisted.iter().copied()
     }
@@ -261,8 +265,8 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the cluster version, and may raise the storage format. A request that names a format,
-    /// which etcd's requests never do, finishes a migration.
+    /// Sets the cluster version, and may raise the storage format. A request with a storage format
+    /// also finishes a migration from etcd; etcd's own requests never have one.
     pub(super) fn set_cluster_version(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META, meta::VERSION, version.as_bytes());

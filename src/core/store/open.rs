@@ -96,8 +96,8 @@ impl Store {
         Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
     }
 
-    /// Reads and checks all rows of a store; of a split row, only the stub. The engine may be
-    /// read-only.
+    /// Loads and validates a store's rows without opening the store, so the engine may be
+    /// read-only. Large values that are stored separately are not read.
     pub(crate) fn inspect(
         engine: &dyn Engine,
         options: &Options,
@@ -146,14 +146,16 @@ pub(crate) struct LoadedStore {
 }
 
 impl LoadedStore {
-    /// Verifies the values of the split rows, unless they total more than `bytes_max`.
+    /// Verifies the large values that are stored separately, unless they total more than
+    /// `bytes_max`.
     pub(crate) fn check_values(
         &self,
         engine: &dyn Engine,
         bytes_max: u64,
     ) -> Result<(), StoreDamage> {
         if bytes_max == u64::MAX {
-            // Scan deleted values too: no stub leads there, but their damage fails a rewrite.
+            // Scan deleted values too: no stub refers to them, but their damage fails an SST
+            // rewrite.
             engine.scan_long(VALUES, &[], None, &mut |_, _| ControlFlow::Continue(()));
         }
         if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {

@@ -42,17 +42,17 @@ pub enum LeaseChange {
 pub struct AppliedEntry {
     /// The outcome of each command, in the order of the entry.
     pub answers: Vec<CommandOutcome>,
-    /// Changes of keys, for the watchers, ascending.
+    /// The entry's key changes for the watchers, grouped by revision in ascending order.
     pub changes: Vec<Changes>,
-    /// Changes of leases, for the lessor.
+    /// The entry's lease grants, checkpoints and ends, from which the lessor tracks deadlines.
     pub leases: Vec<LeaseChange>,
-    /// Changes of the tokens of users.
+    /// The auth tokens that the entry has issued or invalidated.
     pub tokens: Vec<TokenChange>,
     /// The users who may have lost read access, and whose watchers must be checked again.
     pub reduced: Vec<ReducedAccess>,
     /// Whether a compaction took effect, so that there are rows to purge.
     pub compacted: bool,
-    /// Whether alarms changed.
+    /// Whether the entry has raised or cleared an alarm.
     pub alarms: bool,
     /// The voters and learners after the entry, if the entry may have changed them.
     pub membership: Option<Membership>,
@@ -94,7 +94,7 @@ pub struct Membership {
     pub learners: Vec<MemberId>,
 }
 
-/// Why a store cannot be opened.
+/// The error for a damaged or unsupported store or snapshot. The field describes the problem.
 #[derive(Debug, thiserror::Error)]
 #[error("store: {0}")]
 pub struct StoreDamage(pub String);
@@ -130,14 +130,15 @@ pub struct LeaseView {
     pub keys: Vec<Bytes>,
 }
 
-/// The sizes in etcd's Status; `total` and `in_use` are never zero.
+/// The database sizes and the quota that the Status RPC reports. `total` and `in_use` are never
+/// zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// The allocated size: the highest logical size since the last defragmentation, in bytes.
     pub total: i64,
     /// The logical size in use, in bytes: live rows, history, and a fixed overhead.
     pub in_use: i64,
-    /// The quota, in bytes; 0 or less means that there is none.
+    /// The storage quota, in bytes; 0 or less means unlimited.
     pub quota: i64,
 }
 

@@ -67,8 +67,8 @@ impl MergedPermissions {
         }
     }
 
-    /// Returns the user's ranges as kat 0.2.0 computes them, if they differ. That release treats an
-    /// empty key as the smallest key.
+    /// Returns the user's key ranges including permissions with an empty key, which kat 0.2.0
+    /// treats as the smallest key; `None` if the user has no such permission.
     pub(super) fn with_empty_keys(&self) -> Option<&MergedPermissions> {
         self.with_empty_keys.as_deref()
     }

@@ -15,7 +15,7 @@ const LIST_REVISIONS_MAX: usize = 16;
 /// The revisions that reads in progress have pinned against a purge.
 #[derive(Default)]
 pub(super) struct Pins {
-    /// The number of views at each revision.
+    /// The number of short, internal reads (views) in progress at each revision.
     views: BTreeMap<i64, usize>,
     lists: BTreeMap<i64, Lists>,
 }
@@ -24,19 +24,20 @@ pub(super) struct Pins {
 #[derive(Default)]
 struct Lists {
     count: usize,
-    /// The number of lists that are reading rows at this moment.
+    /// The number of the responses that are reading rows at this moment.
     reading: usize,
-    /// Whether no list at this revision has read since the last purge began.
+    /// Whether no response at this revision has read rows since the last purge began.
     is_idle: bool,
 }
 
 impl Pins {
-    /// Pins revision `at` for a view. A purge beyond that revision waits until the view is removed.
+    /// Pins revision `at` for a short, internal read. A purge beyond that revision waits until the
+    /// pin is released.
     pub(super) fn add_view(&mut self, at: i64) {
         *self.views.entry(at).or_default() += 1;
     }
 
-    /// Releases a view's pin of revision `at`.
+    /// Releases a short, internal read's pin of revision `at`.
     pub(super) fn remove_view(&mut self, at: i64) {
         let count = self.views.get_mut(&at).expect("it was added");
         *count -= 1;
@@ -45,7 +46,8 @@ impl Pins {
         }
     }
 
-    /// Pins revision `at` for a range response that is being sent. A view of `at` must still exist.
+    /// Pins revision `at` for a range response that is being sent. The caller must still hold a
+    /// `View` of that revision.
     pub(super) fn add_list(&mut self, at: i64) {
         assert!(self.views.contains_key(&at), "the rows of a list exist when it begins");
         let lists = self.lists.entry(at).or_default();
@@ -63,7 +65,8 @@ impl Pins {
         }
     }
 
-    /// Marks a range response at revision `at` as reading. Returns false if its rows were purged.
+    /// Records that a range response begins to read rows at revision `at`. Returns false if a purge
+    /// has dropped its pin.
     pub(super) fn begin_read(&mut self, at: i64) -> bool {
         let Some(lists) = self.lists.get_mut(&at) else { return false };
         lists.reading += 1;

@@ -36,7 +36,8 @@ use kat_proto::mvccpb::KeyValue;
 #[derive(Clone)]
 pub struct Reader {
     current: Arc<CurrentStore>,
-    /// The callback that long reads call between slices, to learn whether to continue.
+    /// The callback that long reads call between batches of keys. It returns false to cancel the
+    /// read.
     pace: Option<Arc<Pace>>,
 }
 
@@ -51,8 +52,8 @@ impl Reader {
         self.current.load()
     }
 
-    /// Returns a reader whose ranges, txns and hashes call `pace` between slices, and end early if
-    /// it returns false.
+    /// Returns a reader whose ranges, txns and hashes call `pace` between batches of keys. If
+    /// `pace` returns false, the read ends early and its result is meaningless.
     #[must_use]
     pub fn paced(&self, pace: Arc<Pace>) -> Reader {
         Reader { current: Arc::clone(&self.current), pace: Some(pace) }
@@ -84,10 +85,11 @@ impl Reader {
         self.shared().state.read().finished
     }
 
-    /// Serves a Range request that `api::check` has validated. Reads in slices.
+    /// Serves a Range request that `api::check` has validated. A long range releases the store's
+    /// lock between batches of keys.
     ///
     /// # Errors
-    /// A revision that is compacted, or in the future.
+    /// Fails if the requested revision is compacted, or in the future.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Rejection> {
         if range::is_single_get(request) {
             return Ok(self.get_newest(request));
@@ -133,22 +135,23 @@ impl Reader {
         Ok(view)
     }
 
-    /// Returns whether a range asks for whole rows in key order, so it can be read while it is
-    /// sent.
+    /// Returns whether a range asks for keys with values, in ascending key order and without a
+    /// filter. Such a response can be read from the store while it is sent.
     pub fn is_list(&self, request: &pb::RangeRequest) -> bool {
         range::is_list(request).unwrap_or(false)
     }
 
-    /// Measures a range's response, and returns a reader that produces it while it is sent. Returns
-    /// `None` unless the request asks for whole rows in key order.
+    /// Computes the size of a range's response, and returns a reader that encodes the response
+    /// while it is sent. Returns `None` unless `is_list` is true for the request.
     ///
     /// # Errors
-    /// A revision that is compacted, or in the future.
+    /// Fails if the requested revision is compacted, or in the future.
     pub fn range_rows(&self, request: &pb::RangeRequest) -> Result<Option<RangeRows>, Rejection> {
         range::is_list(request)?.then(|| self.listing(request)).transpose()
     }
 
-    /// Returns whether a range can be read while it is sent, including a range with `keys_only`.
+    /// Returns whether a range's response can be read from the store while it is sent. Unlike
+    /// `is_list`, this also allows `keys_only`.
     #[doc(hidden)]
     pub fn has_listing(&self, request: &pb::RangeRequest) -> bool {
         range::is_key_ordered(request) && !request.count_only
@@ -158,7 +161,7 @@ impl Reader {
     /// produces the response while it is sent.
     ///
     /// # Errors
-    /// A revision that is compacted, or in the future.
+    /// Fails if the requested revision is compacted, or in the future.
     #[doc(hidden)]
     pub fn listing(&self, request: &pb::RangeRequest) -> Result<RangeRows, Rejection> {
         let view = self.view(request.revision)?;
@@ -168,7 +171,7 @@ impl Reader {
     /// Begins a RangeStream, whose response comes in chunks of about `bytes_target` bytes.
     ///
     /// # Errors
-    /// A revision that is compacted, or in the future.
+    /// Fails if the requested revision is compacted, or in the future.
     pub fn range_stream(
         &self,
         request: &pb::RangeRequest,
@@ -181,8 +184,8 @@ impl Reader {
     /// Serves a read-only txn, without going through the raft log.
     ///
     /// # Errors
-    /// A range whose revision is compacted or in the future; a txn that writes, or
-    /// finds more than a message can hold.
+    /// Fails if a range's revision is compacted or in the future, if the txn would write, or if its
+    /// results exceed the size of a gRPC message.
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Rejection> {
         let view = self.view(0)?;
         let revision = view.published.revision;
@@ -192,10 +195,10 @@ impl Reader {
         Ok(pb::TxnResponse { header: range::header(revision), ..response })
     }
 
-    /// HashKV at a revision; 0 is the current one.
+    /// Computes the HashKV at `revision`; 0 means the current revision.
     ///
     /// # Errors
-    /// A revision that is compacted, or in the future.
+    /// Fails if `revision` is compacted, or in the future.
     pub fn hash_kv(&self, revision: i64) -> Result<KvHash, Rejection> {
         hash::hash_kv(&self.shared(), revision, self.pace())
     }
@@ -214,7 +217,7 @@ impl Reader {
     /// in bytes, and returns the sink.
     ///
     /// # Errors
-    /// A write to the sink fails.
+    /// Fails if a write to the sink fails.
     pub fn snapshot<W: Write>(&self, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
         self.snapshot_with_revision(|bytes, _| begin(bytes))
     }
@@ -222,7 +225,7 @@ impl Reader {
     /// Writes a [`Reader::snapshot`], and also passes its revision to `begin`.
     ///
     /// # Errors
-    /// A write to the sink fails.
+    /// Fails if a write to the sink fails.
     #[doc(hidden)]
     pub fn snapshot_with_revision<W: Write>(
         &self,
@@ -231,11 +234,12 @@ impl Reader {
         export::write(&self.shared(), begin)
     }
 
-    /// Writes the whole store at one entry, for [`Store::import_stream`](super::Store) of another
-    /// member. From storage format 5 on, large values stay compressed.
+    /// Writes a snapshot stream of the whole store, which another member reads with
+    /// [`Store::import_stream`](super::Store). From storage format 5 on, large values stay
+    /// compressed.
     ///
     /// # Errors
-    /// A write to the sink fails.
+    /// Fails if a write to the sink fails.
     pub fn write_stream(&self, sink: &mut dyn Write) -> io::Result<()> {
         super::snapshot::stream::write(&self.shared(), sink)
     }
@@ -245,7 +249,8 @@ impl Reader {
         self.shared().engine.free_bytes()
     }
 
-    /// All leases: id, TTL as granted, remaining TTL of the last checkpoint (or 0).
+    /// Returns each lease's ID, granted TTL in seconds, and the remaining TTL of its last
+    /// checkpoint, which is 0 without a checkpoint.
     pub fn leases(&self) -> Vec<(LeaseId, i64, i64)> {
         self.shared().state.read().leases.all()
     }
@@ -343,7 +348,8 @@ impl Reader {
         self.shared().state.read().members.format()
     }
 
-    /// Returns the storage format in the engine, which lags [`Reader::format`] during an apply.
+    /// Returns the storage format that is written in the engine. It lags [`Reader::format`] while
+    /// an entry that raises the format is applied.
     pub(crate) fn written_format(&self) -> Option<u32> {
         self.shared().written_format()
     }
@@ -376,7 +382,7 @@ impl Reader {
     /// The roles of a user, in order.
     ///
     /// # Errors
-    /// There is no such user.
+    /// Fails if the user does not exist.
     pub fn roles_of(&self, user: &str) -> Result<Vec<String>, Rejection> {
         Ok(self.shared().state.read().accounts.user(user)?.roles.clone())
     }
@@ -384,7 +390,7 @@ impl Reader {
     /// Returns the permissions of a role.
     ///
     /// # Errors
-    /// There is no such role.
+    /// Fails if the role does not exist.
     pub fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, Rejection> {
         Ok(self.shared().state.read().accounts.permissions(role)?)
     }
@@ -392,7 +398,7 @@ impl Reader {
     /// Returns a user's password hash, and the auth revision at which the hash was read.
     ///
     /// # Errors
-    /// Authentication is off, the user does not exist, or the user has no password.
+    /// Fails if authentication is off, the user does not exist, or the user has no password.
     pub fn password_of(&self, user: &str) -> Result<(Vec<u8>, u64), Rejection> {
         let shared = self.shared();
         let state = shared.state.read();
@@ -402,13 +408,13 @@ impl Reader {
     /// Checks a write against the current alarms and the caller's permissions.
     ///
     /// # Errors
-    /// The rejection that the write would get if it were applied now.
+    /// Fails with the rejection that the write would get if it were applied now.
     pub fn admits(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
         gate::admit(&self.shared().state.read(), caller, request)
     }
 
-    /// Whether the log would allow writes that [`Reader::admits`] refuses: authentication is on,
-    /// and a role has a permission with an empty key.
+    /// Returns whether applying a write could succeed although [`Reader::admits`] refuses it. That
+    /// is the case if authentication is on, and a role has a permission with an empty key.
     #[doc(hidden)]
     pub fn needs_exact_admission(&self) -> bool {
         self.is_auth_on() && self.shared().state.read().accounts.has_empty_keys()
@@ -422,10 +428,10 @@ impl Reader {
         state.accounts.user(user).ok().map(|user| user.password.clone())
     }
 
-    /// Checks that the caller may do what only `root` may.
+    /// Checks that the caller may do administrative operations, which need the role `root`.
     ///
     /// # Errors
-    /// The caller lacks the role `root`, or has to log in.
+    /// Fails if the caller is not logged in, or lacks the role `root`.
     pub fn may_administer(&self, caller: &Caller) -> Result<(), Rejection> {
         Ok(self.shared().state.read().permission_checker(caller).require_root()?)
     }
@@ -433,7 +439,7 @@ impl Reader {
     /// Checks that the caller may read a range.
     ///
     /// # Errors
-    /// The caller lacks the permission, or has to log in again.
+    /// Fails if the caller lacks the permission, or has to log in again.
     pub fn may_read(&self, caller: &Caller, key: &Bytes, end: &Bytes) -> Result<(), Rejection> {
         Ok(self.shared().state.read().permission_checker(caller).range(Access::Read, key, end)?)
     }
@@ -441,7 +447,7 @@ impl Reader {
     /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
     ///
     /// # Errors
-    /// The caller lacks the permission, or has to log in again.
+    /// Fails if the caller lacks the permission, or has to log in again.
     pub fn may_delete(
         &self,
         caller: &Caller,
@@ -453,7 +459,7 @@ impl Reader {
     /// Checks the caller's permissions for the compares and both branches of a txn.
     ///
     /// # Errors
-    /// The caller lacks a permission, or has to log in again.
+    /// Fails if the caller lacks a permission, or has to log in again.
     pub fn may_txn(&self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), Rejection> {
         Ok(self.shared().state.read().permission_checker(caller).txn(txn)?)
     }
@@ -461,7 +467,7 @@ impl Reader {
     /// Checks that the caller has `access` to all keys of a lease.
     ///
     /// # Errors
-    /// The caller lacks a permission, or has to log in again.
+    /// Fails if the caller lacks a permission, or has to log in again.
     pub fn may_use(&self, caller: &Caller, id: LeaseId, access: Access) -> Result<(), Rejection> {
         Ok(self.shared().state.read().permission_checker(caller).lease(id, access)?)
     }
@@ -470,7 +476,7 @@ impl Reader {
     /// call examines a bounded number of rows: continue from the result's `next`.
     ///
     /// # Errors
-    /// `Compacted` when `from` lies below the compact revision.
+    /// Fails with `Compacted` if `from` is below the compact revision.
     pub fn history(
         &self,
         range: &KeyRange,
@@ -525,7 +531,7 @@ impl Reader {
         versions
     }
 
-    /// The sizes that Status reports.
+    /// Returns the database sizes and the quota that the Status RPC reports.
     pub fn sizes(&self) -> Sizes {
         let shared = self.shared();
         let state = shared.state.read();
@@ -536,7 +542,7 @@ impl Reader {
         }
     }
 
-    /// Changes the quota of this member, in bytes; 0 or less is none.
+    /// Sets this member's storage quota, in bytes; 0 or less means unlimited.
     pub fn set_quota(&self, bytes: i64) {
         self.shared().quota.store(bytes, Ordering::Relaxed);
     }
@@ -546,7 +552,8 @@ impl Reader {
         self.shared().state.read().keyspace.len() as u64
     }
 
-    /// Whether a request would not fit into the quota (etcd's cost estimate).
+    /// Returns whether a request would exceed the storage quota, by etcd's estimate of the bytes
+    /// that it adds.
     pub fn exceeds_quota(&self, request: &Request) -> bool {
         let Sizes { total, quota, .. } = self.sizes();
         let cost = gate::cost(request);

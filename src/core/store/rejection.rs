@@ -24,7 +24,7 @@ pub enum Rejection {
     /// The TTL is longer than etcd allows.
     #[error("too large lease TTL")]
     LeaseTtlTooLarge,
-    /// The quota is used up.
+    /// The store's quota is used up, so writes that need space are refused.
     #[error("database space exceeded")]
     NoSpace,
     /// A CORRUPT alarm is active: the members' data differ.
@@ -73,7 +73,8 @@ pub enum AuthRejection {
     /// The user does not exist, or the password is wrong.
     #[error("authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// The user has no password, and never will have.
+    /// A password was given for a user that was created with the option `no_password`, or the
+    /// password hash is malformed.
     #[error("authentication failed, password was given for no password user")]
     NoPasswordUser,
     /// The caller has not logged in, or a new user has no name.

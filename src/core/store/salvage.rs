@@ -34,7 +34,7 @@ const PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd
 /// number.
 const END_POSITION: u128 = 1 << 127;
 
-/// The rows that a salvage has not copied.
+/// The data that was lost when the intact rows of a damaged store were copied.
 #[derive(Debug, Default)]
 pub struct Losses {
     /// The version and the key of each lost row whose key is known.
@@ -47,8 +47,9 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// Copies the intact rows of a store, and returns the losses. Panics at damage outside the
-    /// keyspace: without its users or its leases, a store must not be restored.
+    /// Copies the intact rows of a damaged store into an empty engine, and returns the losses.
+    /// Panics at damage outside the keyspace: without its users or leases, a store must not be
+    /// restored.
     pub fn copy(from: &dyn Engine, to: &dyn Engine) -> Losses {
         for family in [LEASES, AUTH, MEMBERS, ALARMS, META] {
             from.scan(family, &[], None, &mut |key, row| {
@@ -123,7 +124,8 @@ impl Losses {
         }
     }
 
-    /// Records an entry that is about to be applied, if its outcome depends on a lost value.
+    /// Adds `index` to `entries` if the raft entry, which is about to be applied, compares a lost
+    /// value.
     pub(crate) fn check_entry(&mut self, reader: &Reader, index: LogIndex, data: &Bytes) {
         let is_lost = |key: &[u8]| {
             let get = pb::RangeRequest { key: key.to_vec().into(), ..Default::default() };

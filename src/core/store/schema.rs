@@ -68,12 +68,12 @@ pub(super) const META: Family = Family(5);
 /// earlier release cannot open a store that has a new family.
 pub(super) const VALUES: Family = Family(6);
 
-/// The newest storage format that this version supports. It rises by one with each release that
+/// The newest storage format that this kat release supports. It rises by one with each release that
 /// adds a command, a row or a rule. A store adopts a format once all members of its cluster support
 /// it, so members can be upgraded one by one, and rolled back until the last one is upgraded.
 pub const FORMAT: u32 = 5;
-/// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
-/// the row `compatible` until the migration is finished.
+/// The storage format of a cluster that was migrated from etcd. Its raft log has entries in etcd's
+/// format, and its store has the row `compatible` until the migration is finished.
 pub const MIGRATED_FORMAT: u32 = 2;
 /// The storage format from which a member keeps its raft log in segment files. The store's rows are
 /// unchanged.
@@ -81,12 +81,13 @@ pub const SEGMENTS_FORMAT: u32 = 3;
 /// The storage format from which a large row is split into a stub and a compressed value (`rows/`).
 /// Snapshot files have whole rows.
 pub(super) const SPLIT_FORMAT: u32 = 4;
-/// The storage format from which a grant replaces every permission that its role has for the same
-/// range. This format also shows that no member runs kat 0.5.0 or older.
+/// The storage format from which granting a permission replaces all of the role's permissions for
+/// the same key range. This format also shows that no member runs kat 0.5.0 or older.
 pub const GRANTS_FORMAT: u32 = 5;
-/// The storage format from which a snapshot stream sends split rows without decompressing them.
+/// The storage format from which a snapshot stream sends large values without decompressing them.
 pub(super) const SPLIT_STREAM_FORMAT: u32 = 5;
-/// The value of the row `converted` once all large rows are split. It sorts after all row keys.
+/// The value of the metadata row `converted` once all large rows are in storage format 4. It sorts
+/// after all row keys.
 pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
 /// The format with which every store begins.
 pub(super) const FIRST_FORMAT: u32 = 1;
@@ -107,7 +108,7 @@ pub(super) mod meta {
     pub(in crate::store) const DOWNGRADE: &[u8] = b"downgrade";
     pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
     /// The row with the older etcd version that the data came from. Only snapshot files depend on
-    /// it, and earlier releases ignore it.
+    /// this row, and earlier kat releases ignore it.
     pub(in crate::store) const ORIGIN: &[u8] = b"origin";
     pub(in crate::store) const STOCK: &[u8] = b"stock";
     pub(in crate::store) const CONVERTED: &[u8] = b"converted";

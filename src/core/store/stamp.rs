@@ -10,11 +10,11 @@ use super::command::{Caller, Request};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::kat::log::Stamp;
 
-/// The first byte of a command that has a stamp. The stamp is encoded first, so one comparison
-/// detects a command without a stamp.
+/// The first byte of an encoded command that has a stamp (its time and client address). The stamp
+/// is encoded first, so one comparison detects a command without one.
 const STAMP_TAG: u8 = 5 << 3;
 
-/// Returns the stamp of an encoded command.
+/// Decodes the time and client address of an encoded command; `None` if it does not record them.
 pub(super) fn read(command: &Bytes) -> Option<Stamp> {
     if command.first() != Some(&STAMP_TAG) {
         return None;

@@ -29,8 +29,8 @@ use kat_proto::mvccpb::KeyValue;
 /// The most bytes of keys and values that a txn may return: a gRPC message holds no more.
 const TXN_RESULT_BYTES_MAX: usize = i32::MAX as usize;
 
-/// The number of keys in the first slice that a range compare reads. Later slices grow, so a
-/// compare that fails early reads little.
+/// The number of keys in the first batch that a compare over a key range reads. Later batches grow,
+/// so a compare that fails early reads little.
 const FIRST_SLICE_KEYS: usize = 4;
 
 /// A txn whose compares have been evaluated, with the operations of the chosen branch.
@@ -181,8 +181,8 @@ fn check_step(
     Ok(())
 }
 
-/// Checks that a put can succeed: its lease exists, and so does a key whose value or lease it
-/// keeps.
+/// Checks that a put can succeed: its lease exists, and its key exists if `ignore_value` or
+/// `ignore_lease` is set.
 pub(super) fn check_put(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
     check_lease(source, put)?;
     check_put_key(source, put)

@@ -46,7 +46,7 @@ use kat_proto::mvccpb::KeyValue;
 const FETCH_ROWS_MAX: usize = 128;
 const FETCH_BYTES_MAX: usize = 256 << 10;
 
-/// Splits keys into the parts whose rows are fetched together.
+/// Splits the keys found in the index into batches, whose rows are each fetched in one engine call.
 pub(super) fn fetch_batches(mut picks: &mut [IndexHit]) -> impl Iterator<Item = &mut [IndexHit]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -60,9 +60,8 @@ pub(super) fn fetch_batches(mut picks: &mut [IndexHit]) -> impl Iterator<Item = 
     })
 }
 
-/// A callback that a long read calls between slices, while it holds no lock. It returns whether the
-/// caller still wants the result, and may block so that other reads get their turn. On false, the
-/// read ends early and its result is meaningless.
+/// A callback that a long read calls between batches of keys, while it holds no lock. It may block,
+/// to let other reads run. If it returns false, the read ends early with a meaningless result.
 pub type Pace = dyn Fn() -> bool + Send + Sync;
 
 /// The engine and the in-memory state of a store, shared by its applier and its readers.
@@ -70,13 +69,14 @@ pub type Pace = dyn Fn() -> bool + Send + Sync;
 /// - Locks are taken in the order of the fields.
 pub(super) struct SharedStore {
     pub(super) engine: Arc<dyn Engine>,
-    /// The quota in bytes; 0 or less is none.
+    /// The storage quota, in bytes; 0 or less means unlimited.
     pub(super) quota: AtomicI64,
     /// Whether authentication is enabled. Every call reads this flag, so it needs no lock.
     pub(super) is_auth_on: AtomicBool,
     /// Whether any member is a learner. Every call checks this flag, and most clusters have none.
     pub(super) has_learner: AtomicBool,
-    /// Whether stock etcd may be a member, as of the last published entry.
+    /// Whether a migration from etcd is unfinished, so that stock etcd may be a member, as of the
+    /// last entry that readers see.
     pub(super) is_compatible: AtomicBool,
     /// The applier's progress counter, which advances even within one long entry.
     pub(super) steps: AtomicU64,
@@ -86,7 +86,8 @@ pub(super) struct SharedStore {
     pub(super) is_converted: AtomicBool,
     /// Whether the conversion of large rows is waiting for disk space.
     pub(super) conversion_waits: AtomicBool,
-    /// Held during a slice of a purge, so that the conversion writes no purged row again.
+    /// The lock that a purge step holds, so that the conversion of large rows cannot write a purged
+    /// row again.
     pub(super) purging: Mutex<()>,
     /// The quotas of prefixes on this member.
     pub(super) policy: RwLock<QuotaPolicy>,
@@ -161,14 +162,15 @@ impl SharedStore {
         }
     }
 
-    /// Pins a revision, which must be published and readable. The caller must hold a lock on the
-    /// state, so that no compaction comes in between.
+    /// Pins revision `at` against purges. It must be visible to readers and not compacted. The
+    /// caller must hold a lock on the state, so that no compaction comes in between.
     pub(super) fn pin(self: &Arc<SharedStore>, published: PublishedPosition, at: i64) -> View {
         self.pins.lock().add_view(at);
         View { shared: Arc::clone(self), published, at, pace: None }
     }
 
-    /// Returns the storage format in the engine, which lags the one in memory during an apply.
+    /// Returns the storage format that is written in the engine. It lags the format in memory while
+    /// an entry that raises the format is applied.
     pub(super) fn written_format(&self) -> Option<u32> {
         self.engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
     }
@@ -184,8 +186,8 @@ impl SharedStore {
         self.steps.store(self.steps.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
-    /// Returns the newest state, including the changes of the entry that is being applied. Only the
-    /// applier may call this.
+    /// Returns a reader of the newest state, including the changes of the entry that is being
+    /// applied. Only the applier may call this.
     pub(super) fn tip<'a>(&'a self, work: &'a PendingEntry) -> RevisionReader<'a> {
         self.count_progress();
         RevisionReader {
@@ -218,7 +220,7 @@ impl View {
         &self.shared
     }
 
-    /// Returns a source for reading rows at the view's revision.
+    /// Returns a reader of the keys at the view's revision.
     pub(super) fn source(&self) -> RevisionReader<'_> {
         let pace = self.pace.as_deref();
         RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace }
@@ -260,14 +262,15 @@ impl Drop for ListView {
     }
 }
 
-/// A read in progress through a `ListView`. No purge drops the pin while this guard lives.
+/// A guard for one read of a streamed response's rows. No purge drops the response's pinned
+/// revision while the guard lives.
 pub(super) struct ListRead {
     shared: Arc<SharedStore>,
     at: i64,
 }
 
 impl ListRead {
-    /// Returns a source for reading rows at the pinned revision.
+    /// Returns a reader of the keys at the pinned revision.
     pub(super) fn source(&self) -> RevisionReader<'_> {
         RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace: None }
     }
@@ -340,7 +343,8 @@ impl RevisionReader<'_> {
         pick.body.expect("it was fetched")
     }
 
-    /// Fetches the rows of those `picks` whose rows were not in the cache.
+    /// Reads the rows of the keys in `picks` that were not in the cache, and stores them in
+    /// `picks`.
     pub(super) fn fetch(&self, picks: &mut [IndexHit]) {
         fetch_batches(picks).for_each(|part| self.fetch_part(part));
     }

@@ -13,11 +13,12 @@ use crate::engine::Batch;
 #[derive(Default)]
 pub(super) struct PendingEntry {
     pub(super) batch: Batch,
-    /// The rows of puts in the batch, ascending.
+    /// The encoded `KeyValue` of each put in `batch`, sorted by version, for reads within the same
+    /// entry.
     pub(super) unwritten: Vec<(Version, Bytes)>,
     pub(super) applied: AppliedEntry,
-    /// The estimated memory, in bytes, for deleting the keys of this entry's ended leases, with
-    /// events.
+    /// The estimated memory, in bytes, that deleting the keys of this entry's ended leases takes,
+    /// including their watch events.
     pub(super) lease_bytes: usize,
     /// The smallest and largest key whose event was dropped to save memory.
     pub(super) eventless: Option<(Bytes, Bytes)>,

@@ -44,7 +44,7 @@ impl<'a> WriteTxn<'a> {
         self.begin + i64::from(self.count > 0)
     }
 
-    /// Returns the newest state, including the transaction's changes so far.
+    /// Returns a reader of the newest state, including the transaction's changes so far.
     pub(super) fn tip(&self) -> RevisionReader<'_> {
         self.shared.tip(self.work)
     }
@@ -110,8 +110,9 @@ impl<'a> WriteTxn<'a> {
         response
     }
 
-    /// Deletes the keys of a lease, in order. An expiry cannot be refused, so under a memory limit
-    /// a very large lease keeps no events, which take most of the memory.
+    /// Deletes the keys attached to a lease, in key order. An expiry cannot be refused, so under a
+    /// memory limit the watch events of a very large lease are dropped: they take most of the
+    /// memory.
     pub(super) fn delete_lease_keys(&mut self, id: LeaseId) {
         let (count, bytes) = self.shared.state.read().leases.size(id);
         self.work.lease_bytes += Cost::of_deleting(count, bytes).applier_bytes;

@@ -27,7 +27,7 @@ const QUICK_ESTIMATE_STEPS: usize = 128;
 /// The cap on a command's estimated work. Costlier commands are applied one at a time anyway.
 const EFFORT_MAX: usize = 64 << 20;
 
-/// A request of the service KV, or an operation of a txn.
+/// A request of etcd's KV service, or one operation of a txn.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the variants are etcd's methods")]
 pub enum Operation<'a> {
@@ -42,30 +42,32 @@ pub enum Operation<'a> {
 pub struct Estimate {
     /// An upper bound for the request's cost, in the current store.
     pub cost: Cost,
-    /// Whether the step limit cut the estimate short, so that more steps could give a lower cost.
+    /// Whether the estimate reached its limit on visited index keys, so that a higher limit could
+    /// give a lower cost.
     pub is_loose: bool,
-    /// Whether any branch writes.
+    /// Whether the request contains a put or a deletion, in any branch.
     pub writes: bool,
-    /// Whether a read must be linearizable: it has no range, or one that is not serializable.
+    /// Whether the request, if it only reads, must be linearizable. False only if it has ranges,
+    /// and all of them are serializable.
     pub is_linearizable: bool,
     /// Whether a txn has nested txns.
     pub is_nested: bool,
 }
 
-/// The costliest part of a branch of a txn, its compares included.
+/// The operation or compare with the highest estimated cost in one branch of a txn.
 #[derive(Clone, Copy, Debug)]
 pub struct CostliestOp<'a> {
-    /// `put` or `delete` for a write, and otherwise `txn`.
+    /// The operation's label: `put` or `delete` for a write, and `txn` for a range or a compare.
     pub op: &'static str,
     /// The operation's key, or the first key of its range.
     pub key: &'a Bytes,
-    /// etcd's `range_end`.
+    /// The end of the operation's key range, as etcd's `range_end`; empty for a single key.
     pub end: &'a [u8],
     price: usize,
 }
 
 impl Reader {
-    /// Estimates a request in a few microseconds for each operation.
+    /// Quickly estimates a request's cost, which takes a few microseconds per operation.
     #[doc(hidden)]
     pub fn estimate(&self, operation: Operation<'_>) -> Estimate {
         self.estimate_within(operation, QUICK_ESTIMATE_STEPS)
@@ -97,8 +99,9 @@ impl Reader {
         Cost::of_deleting(keys, key_bytes)
     }
 
-    /// Estimates the work of a command for the log and the applier. Returns `None` for the rare
-    /// commands of operators and of members, and for checkpoints, which renewals wait for.
+    /// Estimates a command's work for the raft log and the applier, in units of writing one byte.
+    /// Returns `None` for small administrative and internal commands, which are rare, and for small
+    /// lease checkpoints, which keep-alives wait for.
     pub(crate) fn effort(&self, request: &Request) -> Option<u32> {
         let bytes = request.encoded_len();
         let cost = match (request, Operation::of(request)) {
@@ -112,8 +115,8 @@ impl Reader {
         u32::try_from(Cost { written_bytes, ..cost }.price().min(EFFORT_MAX)).ok()
     }
 
-    /// Returns the costliest key and the user of command number `place` in an applied entry.
-    /// Returns `None` for an entry in etcd's format.
+    /// Returns the key of the costliest operation, and the user, of the command at position `place`
+    /// in an applied entry. Returns `None` for an entry in etcd's format.
     pub(crate) fn key_and_user(&self, entry: &Bytes, place: usize) -> Option<(Bytes, String)> {
         let commands = (!is_etcd_entry(entry)).then(|| read_entry(entry))?;
         let (caller, request) = commands.into_iter().nth(place)?.1?;
@@ -192,7 +195,8 @@ impl<'r, 'a> Estimator<'r, 'a> {
             Operation::Range(range) => {
                 self.estimate.is_linearizable |= !range.serializable;
                 self.has_range = true;
-                // After a deletion, a limit reaches that many keys further.
+                // After the txn has deleted keys, a range with a limit reads that many keys
+                // further.
                 let limit = range.limit.saturating_add(self.deleted * i64::from(range.limit > 0));
                 let further =
                     (limit > range.limit).then(|| RangeRequest { limit, ..range.clone() });
@@ -257,7 +261,7 @@ impl<'r, 'a> Estimator<'r, 'a> {
         if !put.prev_kv {
             (old.held, old.held_bytes) = (0, 0);
         }
-        // A put that keeps its value writes it again.
+        // A put with `ignore_value` writes the old value again.
         let kept = if put.ignore_value { old.read_bytes } else { 0 };
         let written_bytes = put.key.len() + put.value.len() + kept;
         Cost { writes: 1, written_bytes, applier_bytes: WRITTEN_COPIES * kept, ..old }
@@ -348,8 +352,8 @@ impl<'r, 'a> Estimator<'r, 'a> {
         walked.unwrap_or(bound).max_each(counted)
     }
 
-    /// Estimates a range by walking the index; `None` if the steps run out. With a limit, the
-    /// longest rows count, because any of them may come first in the sort order.
+    /// Estimates a range's cost by scanning the index; `None` if the limit on visited keys is
+    /// reached. For a range with a limit, the longest rows count, because any row may sort first.
     fn walk(
         &mut self,
         plan: &Plan<'_>,

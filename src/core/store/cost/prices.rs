@@ -4,13 +4,14 @@ use std::cell::RefCell;
 use std::ops::Add;
 
 // Prices of work. The unit is the work of writing one byte: a few nanoseconds.
-/// The fixed price of a call and its command.
+/// The fixed cost of any command and its RPC, in units of the work of writing one byte.
 pub(super) const COMMAND_PRICE: usize = 2 << 10;
-/// The price of putting or deleting one key.
+/// The cost of putting or deleting one key, in units of the work of writing one byte.
 const KEY_WRITE_PRICE: usize = 512;
-/// The price of visiting one key in the index.
+/// The cost of visiting one key in the index, in units of the work of writing one byte.
 const KEY_VISIT_PRICE: usize = 16;
-/// The price of reading one row. Every `READ_BYTES_PER_UNIT` bytes of the row cost one more unit.
+/// The cost of reading one row, in units of the work of writing one byte. Every
+/// `READ_BYTES_PER_UNIT` bytes of the row add one unit.
 const ROW_READ_PRICE: usize = 256;
 const READ_BYTES_PER_UNIT: usize = 4;
 
@@ -60,7 +61,7 @@ impl Cost {
         self.looks + self.writes
     }
 
-    /// Returns all work that this thread has done.
+    /// Returns the current thread's running total of store work.
     pub(crate) fn thread_total() -> Cost {
         DONE.with_borrow(|done| *done)
     }
@@ -76,8 +77,8 @@ impl Cost {
         DONE.with_borrow_mut(add);
     }
 
-    /// Runs `work` without counting it. For a preparatory pass, whose keys the real work counts
-    /// later.
+    /// Runs `work` without adding to this thread's work counters. Used for a preparatory pass over
+    /// keys that the real read counts later.
     pub(in crate::store) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
         let (before, result) = (Cost::thread_total(), work());
         DONE.set(before);

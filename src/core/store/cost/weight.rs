@@ -9,8 +9,8 @@ use kat_proto::ids::LeaseId;
 
 /// The extra index memory of a key that has a lease or older versions, without those versions.
 const KEY_EXTRAS_BYTES: usize = 32;
-/// The most old versions counted for a sampled key, so that one long history cannot distort a
-/// sample.
+/// The most old versions counted per sampled key when the index's memory is estimated, so that one
+/// long history cannot distort the estimate.
 const SAMPLED_VERSIONS_MAX: usize = 64;
 
 /// The estimated size of a response, in keys and bytes, and the keys visited to produce it.
@@ -35,8 +35,8 @@ impl Weight {
 }
 
 impl Reader {
-    /// Estimates the size of a range's response, up to the limit `max`. A range whose revision is
-    /// unreadable weighs nothing.
+    /// Estimates the size of a range's response, up to the limit `max`. Returns zero if the range's
+    /// revision is compacted or in the future.
     pub fn weigh_range(&self, request: &RangeRequest, max: Weight) -> Weight {
         let weigh = |_| self.weigh(Operation::Range(request), max);
         self.view(request.revision).map(weigh).unwrap_or_default()

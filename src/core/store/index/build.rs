@@ -35,7 +35,8 @@ impl<V> Default for Builder<V> {
 }
 
 impl<V> Builder<V> {
-    /// Adds an entry. Its key must be greater than all earlier keys.
+    /// Adds an entry, whose key must be greater than all earlier keys. `marked` says whether the
+    /// tree counts the entry as live.
     pub(in crate::store::index) fn push(&mut self, key: &[u8], value: V, marked: bool) {
         if self.values.len() == LEAF_ENTRIES_MAX {
             self.end_leaf();
@@ -55,7 +56,7 @@ impl<V> Builder<V> {
         self.values.last_mut().filter(|_| self.bytes[*start..] == *key)
     }
 
-    /// Sets the mark of the entry that [`Builder::last_of`] has returned.
+    /// Sets whether the last added entry, which [`Builder::last_of`] has returned, counts as live.
     pub(in crate::store::index) fn mark_last(&mut self, marked: bool) {
         let at = self.values.len() - 1;
         self.marks = self.marks & !(1 << at) | u64::from(marked) << at;
@@ -110,14 +111,15 @@ impl<V> MergeInput<V> {
         true
     }
 
-    /// Takes the next leaf whole, if all its keys are below a limit.
+    /// Takes the run's next leaf whole, if all its keys are below `limit`; `None` means no limit.
     fn take_leaf(&mut self, limit: Option<&[u8]>) -> Option<Leaf<V>> {
         let next = self.leaves.as_slice().first().filter(|_| self.values.len() == 0)?;
         let is_below = limit.is_none_or(|limit| next.keys.find(limit) == Err(next.keys.len()));
         is_below.then(|| self.leaves.next())?
     }
 
-    /// Takes the value and the mark of the next entry, which [`MergeInput::peek`] has seen.
+    /// Takes the next entry, whose key [`MergeInput::peek`] has returned. Returns its value, and
+    /// whether it is marked as live.
     fn take(&mut self) -> (V, bool) {
         if self.values.len() == 0 {
             let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
@@ -135,7 +137,7 @@ impl<V: TreeValue> Run<V> {
     }
 
     /// Merges sorted runs into one. For a key in two runs, `combine` adds the later run's value to
-    /// the earlier run's value, and returns the mark of the result.
+    /// the earlier run's value, and returns whether the result is marked as live.
     pub(in crate::store::index) fn merge(
         runs: Vec<Run<V>>,
         combine: impl Fn(&mut V, V) -> bool,
@@ -151,7 +153,7 @@ impl<V: TreeValue> Run<V> {
             }
         }
         let mut builder = Builder::default();
-        // The source with the least key is not in the heap: it often has the next ones too.
+        // The run with the smallest key stays out of the heap: it often has the next keys too.
         let mut least = waiting.pop().map(|Reverse(least)| least);
         while let Some(next) = &mut least {
             let (key, source) = (&mut next.1, &mut sources[next.2]);
@@ -189,7 +191,7 @@ impl<V: TreeValue> Run<V> {
         self.leaves.iter().step_by(every).map(|leaf| leaf.keys.get(0).to_vec())
     }
 
-    /// Keeps the entries below a key, and returns the others.
+    /// Splits the run: keeps the entries that sort before `key`, and returns the others.
     pub(in crate::store::index) fn split_off(&mut self, key: &[u8]) -> Run<V> {
         let at = self.leaves.partition_point(|leaf| leaf.position(key) > 0);
         let mut leaves = self.leaves.split_off(at);

@@ -1,7 +1,7 @@
 //! [`Cache`]: the rows that were last written or fetched, in a ring.
 //!
 //! The index entry of a key holds the [`CacheSlotId`] of its row. Evicting a row only removes it
-//! from the front of the ring, without a search in the index; its ticket then finds nothing.
+//! from the front of the ring, without a search in the index; a lookup of its slot ID then misses.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,8 @@ const EVICTIONS_PER_PUT: usize = 4;
 /// among short ones.
 const EVICTION_BYTES: usize = 32;
 
-/// The number of a cache slot. Numbers repeat after 2³² rows, so a slot also records its version.
+/// The ID of a slot in the row cache. IDs repeat after 2³² rows, so a slot also records its row's
+/// version.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CacheSlotId(u32);
 
@@ -27,7 +28,7 @@ pub(crate) struct CacheSlotId(u32);
 /// exceeds `bytes_max` by more than an eighth.
 pub(super) struct Cache {
     slots: VecDeque<Slot>,
-    /// The ticket of the first slot.
+    /// The slot ID of the first element of `slots`.
     first: u32,
     bytes: usize,
     pub(super) bytes_max: usize,
@@ -60,7 +61,7 @@ impl Cache {
     }
 
     /// Evicts a few rows while the cache exceeds `limit` bytes, and adds `row` if there is room.
-    /// Returns the ticket with which to look the row up.
+    /// Returns the slot ID with which to look the row up.
     pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> CacheSlotId {
         let bytes = SLOT_BYTES + row.len();
         if bytes > self.bytes_max {

@@ -8,7 +8,7 @@ use crate::store::body::KeyValueRef;
 use crate::store::rows::stored::StoredRow;
 use crate::store::schema::Version;
 
-/// The total length of keys at which a chunk is full, in bytes.
+/// The total length of buffered keys, in bytes, at which a chunk of rows is full and gets sorted.
 const KEY_BYTES_MAX: usize = 16 << 20;
 /// The number of bytes of each key that one pass of the sort compares.
 const DIGIT_BYTES: usize = 15;
@@ -58,7 +58,7 @@ impl Chunk {
         self.keys.extend_from_slice(key);
     }
 
-    /// Returns the index of all rows, and empties the chunk.
+    /// Sorts the buffered rows into index entries, and empties the chunk; `None` if it has no rows.
     pub(super) fn take(&mut self) -> Option<SortedChunk> {
         let first = self.rows.first()?.version.main;
         self.sort();

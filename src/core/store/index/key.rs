@@ -19,7 +19,8 @@ pub(crate) struct KeyIndex {
     newest: Row,
     pub(crate) create_revision: i64,
     pub(crate) version: i64,
-    /// The bytes of the older versions, or `u32::MAX` if they have to be added up.
+    /// The quota bytes of the older versions. `u32::MAX` means that the sum has overflowed, and
+    /// must be recomputed.
     older_bytes: u32,
     /// The cache slot of the newest version's row, valid until the row is evicted.
     pub(crate) ticket: CacheSlotId,
@@ -69,7 +70,7 @@ fn saturated(bytes: i64) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// What a purge does with a row.
+/// The decision whether a purge of compacted history keeps or deletes a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PurgeDecision {
     /// The row stays, because reads at the compact revision need it.
@@ -83,7 +84,7 @@ pub(crate) enum PurgeDecision {
 
 /// The result of removing a key's compacted versions from its index entry.
 pub(crate) enum TrimOutcome {
-    /// Some versions stay. The field is the number of bytes freed.
+    /// The key still has versions. The field is the number of quota bytes that were freed.
     Kept(i64),
     /// No version is needed any more. The entry is unchanged, and the caller must remove it.
     Gone,
@@ -143,17 +144,17 @@ impl KeyIndex {
         if self.is_alive() { self.newest.bytes() } else { 0 }
     }
 
-    /// The number of versions that are history, deletions included.
+    /// Returns the number of the key's superseded versions and tombstones.
     pub(crate) fn old_versions(&self) -> usize {
         self.older().len() + usize::from(!self.is_alive())
     }
 
-    /// The lease that the newest version is attached to, or 0.
+    /// Returns the ID of the lease that the key is attached to, or 0 if it has none.
     pub(crate) fn lease(&self) -> i64 {
         self.rare.as_ref().map_or(0, |rare| rare.lease)
     }
 
-    /// Attaches the newest version to a lease, or with 0 to none.
+    /// Attaches the key to the lease with this ID; 0 detaches the key.
     pub(crate) fn set_lease(&mut self, lease: i64) {
         if lease != self.lease() {
             self.rare.get_or_insert_default().lease = lease;
@@ -237,9 +238,9 @@ impl KeyIndex {
         self.newest(compacted).filter(|version| !version.deleted || version.main == compacted)
     }
 
-    /// Returns the versions at or below the compact revision that stay while range responses still
-    /// read at the older revisions `listed`. These are the versions that the responses see, the
-    /// survivor, and the deletions without which a later read would see an older version.
+    /// Returns the versions at or below the compact revision that a purge must keep: those visible
+    /// at the revisions `listed`, where range responses still read; the one that survives the
+    /// compaction; and the tombstones without which a read would see an older version.
     fn retained(&self, compacted: i64, listed: &[i64]) -> Vec<Version> {
         let mut retained = Vec::new();
         for at in listed.iter().chain([&compacted]) {
@@ -252,9 +253,9 @@ impl KeyIndex {
         retained
     }
 
-    /// Returns whether a version at or below the compact revision stays; see `retained`. All
-    /// versions of the compact revision stay: a txn may change a key twice, and a watcher gets both
-    /// events.
+    /// Returns whether a purge must keep `version`, while range responses still read at the
+    /// revisions `listed`. All versions of the compact revision stay: a txn may change a key twice,
+    /// and a watcher gets both events.
     pub(crate) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
         match listed {
             _ if version.main == compacted => true,
@@ -280,7 +281,7 @@ impl KeyIndex {
         let Some(rare) = &mut self.rare else { return TrimOutcome::Kept(0) };
         let (older, mut freed) = (&mut rare.older, 0);
         let below = retained.partition_point(|version| version.main < compacted);
-        // A purge calls this for each row that goes. Only the first call may copy the history.
+        // A purge calls this for each deleted row. Only the first call may copy the history.
         if older.partition_point(|row| row.main < compacted) > below {
             older.retain(|row| {
                 let stays = row.main >= compacted || retained.contains(&row.version());

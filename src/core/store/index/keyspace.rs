@@ -18,16 +18,16 @@ use crate::store::rows::stored::SplitBytes;
 use crate::store::schema::{ROW_OVERHEAD_BYTES, Version, signed};
 use kat_proto::mvccpb::KeyValue;
 
-/// The most keys that a read visits while it holds the lock once.
+/// The most index keys that a read visits before it releases the store's lock.
 pub(crate) const SLICE_KEYS_MAX: usize = 1024;
-/// The most bytes of keys that a read copies while it holds the lock once.
+/// The most bytes of keys that a read copies before it releases the store's lock.
 const SLICE_KEY_BYTES_MAX: usize = 256 << 10;
 
-/// The least size that the cache aims for. Above it, the cache may use a quarter of the rows' total
-/// size, up to the limit in the store's options.
+/// The lower bound of the row cache's target size, in bytes. The target is a quarter of the rows'
+/// total size, and never above the limit in the store's options.
 const CACHE_BYTES_MIN: usize = 8 << 20;
 
-/// All keys, with their versions.
+/// The in-memory index of all keys and their versions, with a cache of recent rows.
 ///
 /// - `flips` are the creations and deletions since the last published entry, in ascending order.
 ///   They correct the tree's count of live keys to the count that readers see.
@@ -40,19 +40,20 @@ pub(crate) struct Keyspace {
     pub(crate) lacks_flips: bool,
     cache: Cache,
     bytes: usize,
-    /// The part of `bytes` that is in split rows, before and after compression.
+    /// The total size of the large rows whose values are stored separately, before and after
+    /// compression.
     pub(in crate::store) split: SplitBytes,
 }
 
-/// The creation or deletion of a key in an entry that is not published yet.
+/// The creation or deletion of a key by a raft entry that readers cannot see yet.
 pub(crate) struct LivenessChange {
     main: i64,
     key: Bytes,
     is_alive: bool,
 }
 
-/// Whether a read of the index also needs the keys and the cached rows. Each costs an extra,
-/// uncached memory access.
+/// The optional results of an index scan: copies of the keys, and the cached rows. Each costs an
+/// extra CPU cache miss per key.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ScanFields {
     pub(crate) keys: bool,
@@ -97,7 +98,7 @@ struct PreviousState {
 }
 
 impl Keyspace {
-    /// A keyspace without keys.
+    /// Creates an empty keyspace at `revision`, whose row cache may use up to `cache_bytes`.
     pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
         let cache = Cache::new(cache_bytes);
         Keyspace {
@@ -116,14 +117,14 @@ impl Keyspace {
         self.bytes
     }
 
-    /// Returns the tree of all keys, for its sums. The sums include the entry that is being
-    /// applied.
+    /// Returns the index tree, which has the key counts and sizes of ranges. These include the raft
+    /// entry that is being applied.
     pub(crate) fn tree(&self) -> &Tree<KeyIndex> {
         &self.tree
     }
 
-    /// Takes the recorded creations and deletions, once their entry is published. The caller drops
-    /// them after it has released the lock: an entry may delete any number of keys.
+    /// Takes the recorded key creations and deletions, once readers can see their entry. The caller
+    /// drops them after releasing the lock, because an entry may delete any number of keys.
     #[must_use]
     pub(crate) fn take_flips(&mut self) -> Vec<LivenessChange> {
         self.lacks_flips = false;
@@ -184,7 +185,7 @@ impl Keyspace {
         PutOutcome { kv, body, previous: past.previous, lease: past.lease }
     }
 
-    /// Deletes a live key. Returns its previous state, and the lease that it had.
+    /// Adds a tombstone for a live key. Returns the key's previous state, and its lease ID or 0.
     pub(crate) fn delete(&mut self, version: Version, key: &Bytes) -> (Previous, i64) {
         let row = body::tombstone_len(key);
         let past = self.tree.update(key, |index| {
@@ -286,8 +287,8 @@ impl Keyspace {
         (picks, next)
     }
 
-    /// Appends the versions that a range's keys had from revision `since` until before `end`, key
-    /// by key, until there are `max`. Returns the key at which to continue, or `None` at the end.
+    /// Appends the versions that a range's keys had in the revisions `since..end`, key by key,
+    /// until `versions` has `max`. Returns the key at which to continue, or `None` at the end.
     pub(crate) fn versions(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
@@ -308,8 +309,8 @@ impl Keyspace {
         walk.break_value()
     }
 
-    /// Counts the live keys of a range at revision `at`, which must not be older than the published
-    /// revision.
+    /// Counts the live keys of a range at revision `at`, which must not be older than the newest
+    /// revision that readers see.
     pub(crate) fn count(&self, range: &KeyRange, at: i64) -> i64 {
         let mut count = signed(self.tree.count(&range.from, range.to.as_deref()) as u64);
         let seen = self.flips.partition_point(|flip| flip.main <= at);
@@ -324,9 +325,9 @@ impl Keyspace {
         self.tree.count(&[], None)
     }
 
-    /// Decides whether a purge up to revision `to` deletes a row, while range responses still read
-    /// at the revisions `listed`. A key's first deleted row removes all its purged versions from
-    /// the index.
+    /// Decides whether a purge up to the compact revision `to` deletes a row of `row` bytes, while
+    /// range responses still read at the revisions `listed`. Deleting a key's first row removes all
+    /// its purged versions from the index.
     pub(crate) fn purge(
         &mut self,
         version: Version,
@@ -358,7 +359,7 @@ impl Keyspace {
 }
 
 impl IndexHit {
-    /// Creates a pick of `version`. If `cache` is given and has the row, the pick includes the row.
+    /// Creates the lookup result for `version`. It includes the row if `cache` is given and has it.
     fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> IndexHit {
         if index.latest() != version {
             let row_len = index.old_row_len(version);
@@ -374,7 +375,7 @@ impl IndexHit {
         IndexHit { key, version, head: Some(head), body, row_len: head.row_len }
     }
 
-    /// The length of the row.
+    /// Returns the length of the version's encoded `KeyValue`, in bytes.
     pub(crate) fn row_len(&self) -> usize {
         self.row_len as usize
     }

@@ -30,7 +30,7 @@ use crate::store::rows::reading::WholeRows;
 use crate::store::rows::stored::{SplitBytes, StoredRow};
 use crate::store::schema::{REVISIONS, ROW_OVERHEAD_BYTES, Version, revision_start};
 
-/// Runs a worker on one or more threads at once, and returns when all have ended.
+/// A function that runs a closure on one or more threads at once, and returns when all are done.
 pub(crate) type Workers = fn(&(dyn Fn() + Sync));
 
 /// The sizes of the units into which the loading of the index is divided.
@@ -40,8 +40,9 @@ struct Sizes {
     part_bytes: u64,
     /// The most rows that are sorted at once.
     chunk_rows: usize,
-    /// Bytes of repeated keys at which the runs are first merged. A key is in every run that has
-    /// one of its versions, so without such merges a long history would take many times the memory.
+    /// The bytes of duplicate keys at which the sorted runs are first merged. A key is in every run
+    /// that has one of its versions, so without early merges a long history would multiply the
+    /// memory.
     merge_at: usize,
     /// The number of entries in each key range of the final, parallel merge.
     range_entries: usize,
@@ -49,16 +50,17 @@ struct Sizes {
 
 const SIZES: Sizes =
     Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 128 << 20, range_entries: 1 << 18 };
-/// The most parts into which the rows are divided. There are more parts than threads, because
-/// revisions differ in their number of rows.
+/// The most revision ranges into which the rows are divided for parallel loading. There are more
+/// ranges than threads, because revisions differ in their number of rows.
 const PARTS_MAX: u64 = 32;
 /// One key is sampled per this many leaves, to divide the final merge into ranges.
 const SAMPLE_EVERY: usize = 64;
 
-/// Reads all rows of `revisions`, and attaches their keys to the leases.
+/// Builds the key index from all rows of the column family `revisions`, and attaches the keys to
+/// `leases`.
 ///
 /// # Errors
-/// A row that cannot be parsed, or is newer than `revision`.
+/// Fails if a row cannot be parsed, or is newer than `revision`.
 pub(crate) fn load(
     engine: &dyn Engine,
     (revision, cache_bytes): (i64, usize),
@@ -76,7 +78,7 @@ struct Load<'a> {
     sizes: Sizes,
 }
 
-/// The runs that wait for a merge, each with its first revision.
+/// The sorted runs of index entries that wait for a merge, each with its first revision.
 struct Runs {
     waiting: Vec<(i64, Run<KeyIndex>)>,
     /// The estimated bytes of the waiting entries whose key may be in another run too.
@@ -93,7 +95,7 @@ impl Runs {
     }
 }
 
-/// The totals of one part's rows, apart from their index entries.
+/// The sizes and other totals of the rows in one revision range, which one worker has read.
 struct Part {
     bytes: usize,
     split: SplitBytes,
@@ -152,7 +154,8 @@ impl Load<'_> {
         Part { bytes: 0, split: SplitBytes::default(), has_leases: false, newest }
     }
 
-    /// Returns the first key of each part.
+    /// Divides the rows into revision ranges for the workers, and returns each range's first row
+    /// key.
     fn starts(&self) -> Vec<Vec<u8>> {
         let parts = (self.engine.disk_bytes() / self.sizes.part_bytes).min(PARTS_MAX).cast_signed();
         let mut starts = vec![Vec::new()];
@@ -169,7 +172,7 @@ impl Load<'_> {
         starts
     }
 
-    /// Turns the rows of one part into runs.
+    /// Reads the rows of one revision range into sorted `runs`, and returns the range's totals.
     fn read(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
@@ -201,8 +204,8 @@ impl Load<'_> {
         failure.map_or(Ok(part), |why| Err(StoreDamage(why)))
     }
 
-    /// Fills the cache with the rows from revision `from` on, and verifies the split rows among
-    /// them.
+    /// Fills the row cache with the rows from revision `from` on. Fails if one of their large
+    /// values is damaged.
     fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), StoreDamage> {
         WholeRows::Live(self.engine).try_scan(
             (&revision_start(from), None),
@@ -218,7 +221,8 @@ impl Load<'_> {
     }
 }
 
-/// Sorts a chunk into a run, and merges all runs if they may repeat too many keys.
+/// Sorts a chunk of rows into a new run, and merges all runs if duplicate keys may take too much
+/// memory.
 fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
     let Some(SortedChunk { first, run, repeats, entry_bytes }) = chunk.take() else { return };
     let mut locked = runs.lock();

@@ -27,7 +27,7 @@ impl NewestRows {
         NewestRows { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
     }
 
-    /// Counts the next row.
+    /// Records the revision and the length in bytes of the next row, in revision order.
     pub(super) fn push(&mut self, revision: i64, bytes: usize) {
         let group_bytes = self.bytes_max / GROUPS_MAX;
         match self.groups.back_mut() {
@@ -39,7 +39,7 @@ impl NewestRows {
         }
     }
 
-    /// Counts the rows of later revisions.
+    /// Adds the rows that another tracker has recorded, which must be of later revisions.
     pub(super) fn append(&mut self, later: NewestRows) {
         later.groups.into_iter().for_each(|group| self.push_group(group));
     }

@@ -14,7 +14,8 @@ use std::cmp::Ordering;
 /// unused.
 pub(super) const GROWTH_SLOTS: usize = 4;
 
-/// Distinct keys in ascending order. The prefix is common to all, but not always the longest.
+/// The keys of one tree node, distinct and in ascending order. Their common prefix is stored once;
+/// it is not always the longest possible prefix.
 #[derive(Default)]
 pub(super) struct SortedKeys {
     bytes: Vec<u8>,
@@ -93,7 +94,7 @@ impl SortedKeys {
         &self.bytes[self.start(at)..self.start(at + 1)]
     }
 
-    /// Returns the position of a key, or else the one at which it would be inserted.
+    /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let (begin, suffix) = key.split_at(self.prefix.min(key.len()));
         match begin.cmp(self.prefix()) {
@@ -158,7 +159,8 @@ impl SortedKeys {
         }
     }
 
-    /// Keeps the first `at` keys, and returns the others. Each part gets its longest prefix.
+    /// Keeps the first `at` keys, and returns the others. Recomputes the common prefix of both
+    /// halves.
     pub(super) fn split_off(&mut self, at: usize) -> SortedKeys {
         let right = self.part(at..self.len());
         *self = self.part(0..at);

@@ -42,7 +42,7 @@ impl Sub for QuotaBytes {
 #[derive(Clone, Copy)]
 pub(super) struct Summary {
     pub(super) marked: usize,
-    /// An upper bound for the stamps in the subtree.
+    /// An upper bound for the revision of the last change in the subtree.
     pub(super) stamp: i64,
     pub(super) held: QuotaBytes,
 }
@@ -58,16 +58,16 @@ impl Summary {
 }
 
 impl<V: TreeValue> Tree<V> {
-    /// Counts the marked entries from `from` until before `to`, or to the end, and adds up the
-    /// bytes of all entries there.
+    /// Returns the number of marked (live) entries, and the bytes of all entries, in the key range
+    /// `from..to`. `None` means no upper bound.
     pub(crate) fn sum(&self, from: &[u8], to: Option<&[u8]>) -> (usize, QuotaBytes) {
         let until = to.map_or_else(|| self.root.summary(), |to| self.root.before(to.max(from)));
         let before = self.root.before(from);
         (until.marked - before.marked, until.held - before.held)
     }
 
-    /// Finds the entry that holds the byte which comes `skip` bytes after `from`. Only the bytes
-    /// that `measure` selects count.
+    /// Returns the entry at which the running total of bytes, counted from the key `from`, exceeds
+    /// `skip`. `measure` selects the bytes that count.
     pub(crate) fn seek(
         &self,
         from: &[u8],
@@ -102,7 +102,7 @@ impl<V: TreeValue> Node<V> {
         self.first_parts(self.len())
     }
 
-    /// Sums up the first entries of a leaf, or the first children of a branch.
+    /// Returns the totals of the first `count` entries of a leaf, or children of a branch.
     fn first_parts(&self, count: usize) -> Summary {
         match self {
             Node::Leaf(leaf) => {
@@ -117,7 +117,7 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
-    /// Sums up the entries below a key.
+    /// Returns the totals of the entries that sort before `key`.
     fn before(&self, key: &[u8]) -> Summary {
         match self {
             Node::Leaf(leaf) => self.first_parts(leaf.position(key)),

@@ -37,7 +37,8 @@ use self::sums::Summary;
 use self::walk::Range;
 use super::sorted_keys::{GROWTH_SLOTS, Key, SortedKeys, common_length};
 
-/// A tree value that has a size, and a stamp: a growing number that says when it last changed.
+/// A value in the index tree, with a size in bytes and a stamp: a growing number that says when the
+/// value last changed.
 pub(crate) trait TreeValue {
     /// Returns the stamp of the value's last change. For a key, the stamp is a revision.
     fn stamp(&self) -> i64;
@@ -60,7 +61,8 @@ const BRANCH_MIN: usize = BRANCH_CHILDREN_MAX / 4;
 // The marks of two leaves that are being joined must fit one word.
 const _: () = assert!(LEAF_ENTRIES_MAX + LEAF_MIN < 64);
 
-/// An ordered map from byte keys, with a count of its marked entries.
+/// A B+ tree with byte keys. Each entry has a flag, its mark, and the tree counts the marked
+/// entries of any range in O(log n).
 ///
 /// - `len` is the number of all entries, marked or not.
 /// - All leaves are equally deep.
@@ -95,7 +97,7 @@ struct Branch<V> {
     summaries: Vec<Summary>,
 }
 
-/// The right half of a node that split, and its separator.
+/// The result of an insertion: if the node has split, the separator key and the right half.
 type Split<V> = Option<(Vec<u8>, Node<V>)>;
 
 /// The effect of a write on one entry: its mark before and after, its new stamp, and the growth of
@@ -143,10 +145,10 @@ impl<V: TreeValue> Tree<V> {
         }
     }
 
-    /// Changes or creates a marked entry in one descent.
+    /// Updates or inserts the entry for `key` in one descent, and marks it as live.
     ///
-    /// `write` gets the value if there is one. Otherwise it returns the new one. It also returns
-    /// by how much the bytes of the entry grew.
+    /// `write` gets the existing value, if any. It returns the value to insert if there was none,
+    /// and the growth of the entry's bytes.
     pub(crate) fn upsert(
         &mut self,
         key: &[u8],
@@ -187,7 +189,7 @@ impl<V: TreeValue> Tree<V> {
         Some(value)
     }
 
-    /// Walks the entries from `from` until before `to`, or to the end.
+    /// Iterates over the entries in the key range `from..to`. `None` means no upper bound.
     pub(crate) fn range<'a>(
         &'a self,
         from: &[u8],
@@ -204,7 +206,7 @@ impl<V: TreeValue> Tree<V> {
         Range { above, leaf, at: leaf.position(from), end }
     }
 
-    /// Visits the entries from `from` until before `to`, or to the end, whose stamp is `since` or
+    /// Visits the entries in the key range `from..to` whose last change is at revision `since` or
     /// later. It may also visit older entries in the same leaves.
     pub(crate) fn stamped<'a, B>(
         &'a self,
@@ -215,7 +217,7 @@ impl<V: TreeValue> Tree<V> {
         self.root.stamped((from, to), since, visit)
     }
 
-    /// Counts the marked entries from `from` until before `to`, or to the end.
+    /// Counts the marked (live) entries in the key range `from..to`. `None` means no upper bound.
     pub(crate) fn count(&self, from: &[u8], to: Option<&[u8]>) -> usize {
         let until = to.map_or_else(|| self.root.marked(), |to| self.root.marked_before(to));
         until.saturating_sub(self.root.marked_before(from))
@@ -474,7 +476,8 @@ impl<V: TreeValue> Leaf<V> {
         (self.separator(&right), right)
     }
 
-    /// The shortest key that is above all of this leaf, and not above any of the next one.
+    /// Returns the shortest key that sorts after all keys of this leaf, and not after any of
+    /// `next`.
     fn separator(&self, next: &Self) -> Vec<u8> {
         let last = self.keys.get(self.keys.len() - 1).to_vec();
         let mut first = next.keys.get(0).to_vec();

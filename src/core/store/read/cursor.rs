@@ -29,8 +29,8 @@ impl Cursor {
         self.slice_within(source, max, usize::MAX)
     }
 
-    /// Returns up to `max` of the next keys. If the cursor reads rows, the slice also ends with the
-    /// row that exceeds `bytes` in total.
+    /// Returns up to `max` of the next keys. If the cursor reads values, it also stops after the
+    /// row that brings their total size above `bytes`.
     pub(crate) fn slice_within(
         &mut self,
         source: RevisionReader<'_>,

@@ -28,7 +28,8 @@ use kat_proto::ids::LogIndex;
 /// The most rows that are hashed between two calls of the throttle.
 const SLICE_ROWS_MAX: usize = 500;
 
-/// The checksums of a store. Members of later releases compute the same ones.
+/// The checksums by which a scrub compares the members' stores. Later kat releases must compute the
+/// same values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Digest {
@@ -36,7 +37,7 @@ pub struct Digest {
     pub revision: i64,
     /// The revision of the last compaction.
     pub compact_revision: i64,
-    /// The HashKV at `revision`.
+    /// The HashKV of the keyspace at the digest's `revision`.
     pub keys: u32,
     /// The checksum of the leases' IDs and granted TTLs. It omits checkpoints, which differ by
     /// member.
@@ -49,10 +50,10 @@ pub struct Digest {
     pub members: u32,
 }
 
-/// A store's state at the entry that marks a scrub, whose keys are not hashed yet. The purge of a
-/// later compaction waits while this value exists.
+/// A store's state at the raft entry at which a scrub compares the members. The keys are not hashed
+/// yet, so the purge of a later compaction waits while this value exists.
 pub struct ScrubMark {
-    /// The index of the marked entry.
+    /// The index of the raft entry at which the scrub compares the stores.
     pub index: LogIndex,
     /// The members of the cluster.
     pub members: Vec<Member>,
@@ -67,7 +68,8 @@ pub(crate) fn mark_request() -> Request {
     Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
 }
 
-/// Returns whether an entry has a scrub mark. Only an entry with a checkpoint is decoded again.
+/// Returns whether an entry has the no-op command that starts a scrub. That command is a lease
+/// checkpoint, so only an entry with a checkpoint is decoded again.
 pub(crate) fn has_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
     let name = operation_name(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
     applied.answers.iter().any(|answer| answer.operation == name)
@@ -83,7 +85,7 @@ impl Reader {
         let keys = HashWalk::new(&store, 0).expect("the newest revision is readable");
         let state = store.state.read();
         let members: Vec<Member> = state.members.all().cloned().collect();
-        // A snapshot limits TTLs in the same way.
+        // Clamp TTLs as a snapshot import does, so that imported stores get the same checksum.
         let leases =
             state.leases.all().into_iter().map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_MAX)]);
         let add =
@@ -110,7 +112,8 @@ impl Reader {
         self.check_values(throttle)
     }
 
-    /// Verifies each large value against its stub. Opening a store reads only the stubs.
+    /// Verifies each large, separately stored value against the checksum in its metadata row
+    /// (stub). Opening a store reads only the stubs.
     #[doc(hidden)]
     pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         match self.split_bytes() {
@@ -119,7 +122,8 @@ impl Reader {
         }
     }
 
-    /// Returns the uncompressed bytes of the rows that are split into a stub and a value.
+    /// Returns the uncompressed size, in bytes, of the large rows whose values are stored
+    /// separately.
     pub(crate) fn split_bytes(&self) -> u64 {
         self.shared().state.read().keyspace.split.whole
     }
@@ -137,7 +141,8 @@ impl ScrubMark {
         self.digest.revision
     }
 
-    /// Returns whether a purge waits for this mark, while the store uses over half of its quota.
+    /// Returns whether this scrub delays the purge of a compaction while the store uses over half
+    /// of its quota.
     fn delays_purge(&self) -> bool {
         let compacted = self.store.state.read().published.compacted;
         compacted > self.digest.compact_revision && self.store.exceeds_quota_percent(50)

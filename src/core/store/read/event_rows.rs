@@ -57,8 +57,8 @@ pub struct EventRows {
 struct PinnedRevision {
     filter: EventFilter,
     after: ListView,
-    /// The pin of the previous revision, unless that is compacted. It also keeps the rows of
-    /// deletions.
+    /// The pin of the previous revision, for `prev_kv`; `None` if that revision is compacted. The
+    /// pin also keeps a purge from removing the tombstones.
     before: Option<ListView>,
 }
 
@@ -117,7 +117,7 @@ impl EventRows {
     /// Returns whether more events remain.
     ///
     /// # Errors
-    /// A purge has removed rows of the revision.
+    /// Fails with `Compacted` if a purge has removed rows of the revision.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let (begin, mut has_enough) = (out.len(), false);
         self.revision.visit(self.sub, &mut |sub, event, previous, len| {
@@ -166,8 +166,8 @@ impl PinnedRevision {
                 let has_room = seen < SCAN_ROWS && bytes < SCAN_BYTES;
                 if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
-            // A purge keeps no row that a txn has overwritten itself, and no deletion of a version
-            // that is gone.
+            // A purge keeps no row that its own txn has overwritten, and no tombstone of a purged
+            // version.
             let oldest = self.compacted()?;
             if has_gap && main < oldest {
                 return Err(Rejection::Compacted { oldest });

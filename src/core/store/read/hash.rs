@@ -76,8 +76,8 @@ impl Hasher {
     }
 }
 
-/// Returns the HashKV at a revision; 0 is the current one. The result is meaningless if `pace`
-/// stops the scan.
+/// Returns the HashKV at `revision`; 0 means the current revision. The result is meaningless if the
+/// callback `pace` cancels the scan.
 pub(crate) fn hash_kv(
     shared: &Arc<SharedStore>,
     revision: i64,
@@ -108,7 +108,7 @@ pub(crate) struct HashWalk {
 }
 
 impl HashWalk {
-    /// Begins a hash at a revision; 0 is the current one.
+    /// Begins computing the HashKV at `revision`; 0 means the current revision.
     pub(crate) fn new(shared: &Arc<SharedStore>, revision: i64) -> Result<HashWalk, Rejection> {
         let state = shared.state.read();
         let published = state.published;
@@ -167,8 +167,9 @@ impl HashWalk {
     }
 }
 
-/// Returns a checksum over all rows that must be equal on all members, at one entry. The result is
-/// meaningless if `pace` stops the scan.
+/// Returns a checksum of the keys, leases, auth, members, alarms and shared metadata, which is
+/// equal on all members at the same entry. It is meaningless if the callback `pace` cancels the
+/// scan.
 pub(crate) fn hash(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
     let pinned = {
         let state = shared.state.read();
@@ -193,7 +194,7 @@ pub(crate) fn hash(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
         ControlFlow::Continue(())
     });
     frozen.scan(LEASES, &[], None, &mut |key, row| {
-        // Older versions, and members that have received a snapshot, lack checkpoints.
+        // Older kat releases, and members that have received a snapshot, lack lease checkpoints.
         let plain = decode_pair(row).map(|(ttl, remaining)| encode_pair(ttl, remaining.max(0)));
         sum = crc32c_append(crc32c_append(sum, key), plain.as_ref().map_or(row, |row| &row[..]));
         ControlFlow::Continue(())

@@ -23,10 +23,11 @@ use crate::store::view::{SharedStore, View};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
-/// The most rows that one call scans, though it always completes a revision. That is a millisecond
-/// of work, and no more revisions than a watcher gets in one response.
+/// The most rows that one history read scans, though it always completes a revision. That is a
+/// millisecond of work, and no more revisions than a watcher gets in one response.
 const ROWS_MAX: usize = 1000;
-/// The most rows that one call looks up through the index, though it always completes a revision.
+/// The most rows that one history read looks up through the index, though it always completes a
+/// revision.
 const VERSIONS_MAX: usize = 500;
 /// The most versions of a range that are collected from the index and sorted by revision: 256 KiB.
 const GATHERED_VERSIONS_MAX: usize = 16 << 10;
@@ -103,7 +104,7 @@ impl HistoryBuilder {
     }
 }
 
-/// Returns the event of a row.
+/// Converts the stored row of a key's version into a watch event.
 pub(super) fn event(version: Version, row: Bytes) -> Event {
     let mut kv = body::decode(row);
     let is_creation = !version.deleted && kv.create_revision == kv.mod_revision;
@@ -137,13 +138,15 @@ pub(crate) struct HistoryHold {
 }
 
 impl HistoryHold {
-    /// Holds the revisions from `first` up to the newest. No purge may have reached them.
+    /// Keeps the revisions from `first` up to the newest readable; no purge may have reached them.
+    /// Returns `None` if the engine cannot provide a snapshot.
     pub(in crate::store) fn new(shared: &SharedStore, first: i64) -> Option<HistoryHold> {
         let revisions = first..=shared.state.read().published.revision;
         Some(HistoryHold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
     }
 
-    /// Returns the next batch of a range's events, from the held revision `from` on.
+    /// Returns the next batch of a key range's events, of about `bytes_max` bytes, from revision
+    /// `from` on.
     pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
         let rows = WholeRows::Frozen(&*self.rows);
         scan(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
@@ -173,8 +176,8 @@ fn of_range(
     }
 }
 
-/// The versions of a range's keys from a revision on, by revision; `None` if they are
-/// so many that all rows should be read instead.
+/// Returns the versions of a range's keys from revision `since` on, sorted by revision; `None` if
+/// there are so many that a scan of all rows is cheaper.
 fn gather(shared: &SharedStore, view: &View, range: &KeyRange, since: i64) -> Option<Vec<Version>> {
     let end = view.published.revision + 1;
     let max = usize::try_from((end - since) / ROWS_PER_LOOKUP).unwrap_or(usize::MAX);

@@ -20,7 +20,7 @@ use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kat_proto::mvccpb::KeyValue;
 
-/// A header with a revision and nothing else.
+/// Returns a response header in which only the revision is set.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
@@ -56,7 +56,7 @@ impl<'a> Plan<'a> {
         (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
     }
 
-    /// Returns whether the sort or filter needs more of each key than its name and `mod_revision`.
+    /// Returns whether the sort or filter needs each key's `create_revision`, version or value.
     fn needs_heads(&self) -> bool {
         let by_index = matches!(self.target, SortTarget::Key | SortTarget::Mod);
         !by_index || self.bounds_create()
@@ -85,7 +85,8 @@ impl<'a> Plan<'a> {
         within(revision, self.request.min_create_revision, self.request.max_create_revision)
     }
 
-    /// Returns the most keys that the request keeps in memory, besides the current slice.
+    /// Returns the most keys that the request keeps in memory while it scans, besides the batch
+    /// that is being read; `usize::MAX` without a limit.
     pub(in crate::store) fn keys_held(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
@@ -95,7 +96,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Walks the range. Returns the keys that may be in the answer, and how many it has looked at.
+    /// Scans the range. Returns the keys that may be in the response, and the number of live keys
+    /// visited.
     fn select(&self, source: RevisionReader<'_>, cursor: &mut Cursor) -> (Vec<IndexHit>, usize) {
         let (max, mut chosen, mut seen) = (keys_looked_at(self.request), Vec::new(), 0);
         while seen < max {
@@ -245,7 +247,7 @@ pub(crate) fn run_range(
     Ok(response)
 }
 
-/// Returns the complete `KeyValue` of each pick, fetching rows where needed.
+/// Returns the complete `KeyValue` of each key found in the index, fetching rows where needed.
 pub(crate) fn kvs_with_values(
     source: RevisionReader<'_>,
     mut picks: Vec<IndexHit>,
@@ -260,7 +262,7 @@ pub(crate) fn kvs_with_values(
     bodies.map(body::decode).collect()
 }
 
-/// Returns the `KeyValue` of each pick without its value, for `keys_only`.
+/// Returns the `KeyValue` of each key found in the index, without its value, for `keys_only`.
 pub(crate) fn kvs_without_values(
     source: RevisionReader<'_>,
     mut picks: Vec<IndexHit>,

@@ -32,7 +32,7 @@ pub struct RangeRows {
     revision: i64,
     cursor: Cursor,
     keys_only: bool,
-    /// The length of the longest row.
+    /// The length of the response's longest encoded `KeyValue`, in bytes.
     longest: usize,
     /// The number of rows not read yet.
     left: usize,
@@ -94,7 +94,7 @@ impl RangeRows {
         RangeResponse { header, kvs: Vec::new(), more: self.more, count: self.count }
     }
 
-    /// How many keys are not read yet.
+    /// Returns the number of the response's keys that `read` has not encoded yet.
     pub fn keys_left(&self) -> usize {
         self.left
     }
@@ -104,7 +104,7 @@ impl RangeRows {
         self.bytes
     }
 
-    /// The length of the longest row.
+    /// Returns the length of the response's longest encoded `KeyValue`, in bytes.
     #[doc(hidden)]
     pub fn longest(&self) -> usize {
         self.longest
@@ -114,8 +114,8 @@ impl RangeRows {
     /// Returns whether more keys remain.
     ///
     /// # Errors
-    /// A purge has removed the revision's rows, for example because space was short and the client
-    /// had stopped reading.
+    /// Fails with `Compacted` if a purge has removed the revision's rows, for example because space
+    /// was short and the client had stopped reading.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let read = self.view.read()?;
         let begin = out.len();

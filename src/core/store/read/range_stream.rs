@@ -54,7 +54,7 @@ impl RangeStream {
     /// and `count`.
     ///
     /// # Errors
-    /// The revision was compacted since the previous chunk.
+    /// Fails if the stream's revision has been compacted since the previous chunk.
     pub fn next_piece(&mut self) -> Result<Option<RangeResponse>, Rejection> {
         if self.is_done {
             return Ok(None);
@@ -84,9 +84,9 @@ struct End {
 /// The state of a stream whose keys are in ascending order, and so need no sort.
 struct InOrder {
     cursor: Cursor,
-    /// The number of keys that the request's limit still allows; `None` is no limit.
+    /// The number of keys that the request's limit still allows; `None` means unlimited.
     left: Option<usize>,
-    /// The number of keys in the next chunk; a negative number is no limit, as in the request.
+    /// The most keys in the next chunk; a negative number means unlimited, as in the request.
     keys: i64,
     bytes_target: usize,
     count: i64,

@@ -13,15 +13,17 @@ use crate::store::reader::Reader;
 use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
 use crate::store::view::SharedStore;
 
-/// The bytes that one step of the conversion reads. The next flush waits for the step.
+/// The bytes of rows that one step of the conversion to storage format 4 reads. The store's next
+/// flush waits for the step.
 pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
-/// The smallest step, in bytes. A smaller step would mostly rewrite the SST files at its two ends.
+/// The smallest conversion step, in bytes. A smaller step would mostly rewrite the SST files at its
+/// two ends.
 const STEP_BYTES_MIN: u64 = 4 << 20;
 
 impl Reader {
-    /// Splits the large rows among the next `bytes_max` bytes, if a conversion is due and the disk
-    /// has room. Returns whether the next step may follow at once. One thread at a time may call
-    /// this.
+    /// Converts the large rows among the next `bytes_max` bytes to storage format 4, which stores
+    /// their values compressed and separately. Does nothing if the disk lacks room. Returns whether
+    /// the next step may follow at once. Only one thread at a time may call this.
     #[doc(hidden)]
     pub fn convert(&self, bytes_max: usize) -> bool {
         // Clone the `Arc`, so that the store can be replaced during the step.
@@ -98,7 +100,8 @@ impl SharedStore {
         }
     }
 
-    /// Writes the split form of a row, unless a purge has removed its version from the index.
+    /// Writes `batch`, which replaces a large row by a stub and a compressed value, unless a purge
+    /// has removed the row's version meanwhile.
     fn replace_row(&self, (key, version): (&[u8], Version), batch: Batch, sizes: SplitBytes) {
         let _purging = self.purging.lock();
         let mut state = self.state.write();

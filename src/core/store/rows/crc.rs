@@ -24,7 +24,8 @@ const fn product(mut terms: u32, mut shifted: u32) -> u32 {
     sum
 }
 
-/// Returns what `crc32c_append` gives for bytes of this length and CRC.
+/// Extends the CRC-32C `sum` like `crc32c_append`, by data of which only the length `len` and the
+/// checksum `crc` are known.
 pub(super) fn append(sum: u32, len: u32, crc: u32) -> u32 {
     let bits = (0..FACTORS.len()).filter(|bit| (len >> bit) & 1 == 1);
     bits.fold(sum, |sum, bit| product(FACTORS[bit], sum)) ^ crc

@@ -13,13 +13,13 @@ use crate::store::outcome::StoreDamage;
 use crate::store::schema::{REVISIONS, RevisionKey, VALUES, decode_i64, revision_start};
 use crate::store::view::SharedStore;
 
-/// The bytes of stubs, and of the small rows between them, that are buffered before one scan reads
-/// their values.
+/// The bytes of rows that a scan buffers before it reads their separately stored large values in
+/// one pass.
 const JOINED_BYTES: usize = 32 << 10;
-/// The most bytes of values that one scan reads for buffered stubs. A scan that its engine ends
-/// early still visits all those values.
+/// The most bytes of large values that one pass reads for the buffered rows. A scan that its engine
+/// ends early still visits all those values.
 const JOINED_VALUE_BYTES: usize = 8 << 20;
-/// The number of stubs from which their values are read in large blocks.
+/// The number of buffered large rows from which their values are read with a bulk scan.
 const LONG_SCAN_ROWS: usize = 128;
 
 /// A row to fetch: its key, and its length according to the index.
@@ -28,19 +28,22 @@ pub(in crate::store) type RowToFetch = (RevisionKey, usize);
 /// The bounds of a scan: the first row key, and the exclusive end, if any.
 type Span<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// A callback that gets a row key, its row in `revisions`, and its row in `values` if there is one.
+/// A callback that gets a row key, the row in the column family `revisions`, and the row's
+/// compressed value if that is stored separately.
 type VisitJoined<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
 
-/// A callback that gets a row key, its row in `revisions`, and for a stub the verified value.
+/// A callback that gets a row key, the row in the column family `revisions`, and the row's verified
+/// value if that is stored separately.
 type VisitVerified<'a> = dyn FnMut(&[u8], &[u8], Option<Value<'_>>) -> ControlFlow<()> + 'a;
 
-/// The value of a stub: as it is in `values`, and as the whole row.
+/// The separately stored value of a large row, in its compressed and its decompressed form.
 struct Value<'a> {
     packed: &'a [u8],
     whole: &'a [u8],
 }
 
-/// A reader that joins stubs with their values, on a live engine or on an engine snapshot.
+/// A reader of complete rows, from a live engine or an engine snapshot. It joins each large row's
+/// metadata (stub) with its separately stored value.
 #[derive(Clone, Copy)]
 pub(in crate::store) enum WholeRows<'a> {
     Live(&'a dyn Engine),
@@ -48,7 +51,7 @@ pub(in crate::store) enum WholeRows<'a> {
 }
 
 impl WholeRows<'_> {
-    /// Returns the whole row with this key, decompressed if it is split.
+    /// Returns the complete row with this row key, decompressed if it is large.
     pub(in crate::store) fn get(self, key: &[u8]) -> Option<Bytes> {
         let row = self.get_in(REVISIONS, key)?;
         if !is_stub(&row) {
@@ -57,12 +60,14 @@ impl WholeRows<'_> {
         Some(self.unpack(key, self.get_in(VALUES, key)?))
     }
 
-    /// Visits whole rows in revision order. Rows of keys outside the range `of` may stay stubs.
+    /// Passes complete rows to `to`, in revision order. For keys outside the range `of`, a large
+    /// row may be passed as its stub, without the value.
     pub(in crate::store) fn scan(self, span: Span<'_>, of: Option<&KeyRange>, to: &mut Visit<'_>) {
         self.try_scan(span, of, to).unwrap_or_else(|why| self.fail(&why));
     }
 
-    /// Visits rows like `scan`, but returns an error if a value does not match its stub.
+    /// Visits rows like `scan`, but returns an error instead of crashing if a large value is
+    /// damaged.
     pub(in crate::store) fn try_scan(
         self,
         span: Span<'_>,
@@ -74,7 +79,8 @@ impl WholeRows<'_> {
         })
     }
 
-    /// Visits all rows as they are stored. A stub is followed by its value, which is verified.
+    /// Visits all rows without decompressing them. A large row is passed as its stub, followed by
+    /// its verified, compressed value.
     pub(in crate::store) fn scan_joined(self, visit: &mut Visit<'_>) {
         let scanned = self.scan_verified((&[], None), None, &mut |key, row, value| match value {
             Some(Value { packed, .. }) => visit(key, &[row, packed].concat()),
@@ -83,7 +89,8 @@ impl WholeRows<'_> {
         scanned.unwrap_or_else(|why| self.fail(&why));
     }
 
-    /// Visits the rows of `revisions`, and with each stub of a key in the range its value.
+    /// Visits the rows of the column family `revisions`. For each large row whose key is in the
+    /// range `of`, also reads and verifies the value.
     fn scan_verified(
         self,
         span: Span<'_>,
@@ -109,7 +116,8 @@ impl WholeRows<'_> {
         checked
     }
 
-    /// Verifies the values of all stubs up to revision `last`, in throttled slices.
+    /// Verifies the separately stored values of all large rows up to revision `last`, at the rate
+    /// that `throttle` allows.
     pub(in crate::store) fn check(
         self,
         last: i64,
@@ -129,7 +137,8 @@ impl WholeRows<'_> {
         Ok(())
     }
 
-    /// Visits the rows of `revisions`, and with each wanted stub its value.
+    /// Visits the rows of the column family `revisions`, with the separately stored value of each
+    /// row for which `wants` returns true.
     fn join(
         self,
         span: Span<'_>,
@@ -242,7 +251,8 @@ impl SharedStore {
         WholeRows::Live(&*self.engine)
     }
 
-    /// Returns the whole rows for `wanted`, in order. A large row is read without its stub.
+    /// Returns the complete rows for `wanted`, in order; `None` for a missing row. A large row is
+    /// read directly from the column family `values`.
     pub(in crate::store) fn get_many(&self, wanted: &[RowToFetch]) -> Vec<Option<Bytes>> {
         if 1 < wanted.len() && self.engine.is_cold() {
             self.prefetch(wanted);
@@ -260,7 +270,7 @@ impl SharedStore {
         let found = get(REVISIONS, others.map(|((key, _), _)| &**key).collect());
         let others = wanted.iter().zip(&mut rows).filter(|(_, row)| row.is_none());
         for (((key, _), row), found) in others.zip(found) {
-            // The conversion may have split it meanwhile.
+            // The conversion to storage format 4 may have split the row meanwhile.
             *row = found.and_then(|it| if is_stub(&it) { self.rows().get(key) } else { Some(it) });
         }
         rows

@@ -11,14 +11,17 @@ use crate::engine::Batch;
 use crate::store::body::KeyValueRef;
 use crate::store::schema::{REVISIONS, VALUES, Version};
 
-/// The length in bytes from which a row is split. Readers accept either form at any length.
+/// The length in bytes from which a row is split into a metadata stub and a compressed value.
+/// Readers accept either form at any length.
 pub(super) const SPLIT_ROW_BYTES_MIN: usize = 2048;
-/// The first byte of a stub. No protobuf field has this tag, so no whole row begins with it.
+/// The first byte of a stub, the metadata row of a large value. No protobuf field has this tag, so
+/// no whole row begins with it.
 const STUB: u8 = 0;
 /// The highest ratio by which LZ4 decompression can expand data.
 const EXPANSION_MAX: usize = 255;
 
-/// A parsed row of `revisions`: either a whole `KeyValue`, or the stub of a large one.
+/// A parsed row of the column family `revisions`: a whole `KeyValue`, or a stub that has only the
+/// metadata of a large one.
 pub(in crate::store) struct StoredRow<'a> {
     /// The fields of the `KeyValue`. For a stub, the value is empty.
     pub(in crate::store) body: KeyValueRef<'a>,
@@ -33,7 +36,8 @@ struct Stub {
     packed_len: u32,
 }
 
-/// The bytes of split rows: uncompressed, as quotas count them, and as stored in the engine.
+/// The total size of large rows whose values are stored separately: uncompressed, as quotas count
+/// them, and as stored in the engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::store) struct SplitBytes {
     pub(in crate::store) whole: u64,
@@ -62,18 +66,20 @@ impl<'a> StoredRow<'a> {
         Some(StoredRow { body: KeyValueRef::parse(rest)?, bytes, stub: Some(stub) })
     }
 
-    /// Parses a row that this store has written.
+    /// Parses the key and the contents of a row that this store has written. Panics if either is
+    /// malformed.
     pub(in crate::store) fn of(key: &[u8], row: &'a [u8]) -> (Version, StoredRow<'a>) {
         let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
         (version, StoredRow::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}")))
     }
 
-    /// Returns the length of the whole row.
+    /// Returns the length of the complete encoded `KeyValue`, in bytes, even if this row is a stub.
     pub(in crate::store) fn whole_len(&self) -> usize {
         self.stub.map_or(self.bytes.len(), |stub| stub.len as usize)
     }
 
-    /// Continues a CRC-32C over the whole row.
+    /// Extends the CRC-32C `sum` by the complete encoded `KeyValue`, without reading a separately
+    /// stored value.
     pub(in crate::store) fn append_to(&self, sum: u32) -> u32 {
         match self.stub {
             Some(stub) => crc::append(sum, stub.len, stub.crc),
@@ -92,8 +98,8 @@ impl<'a> StoredRow<'a> {
         }
     }
 
-    /// Decompresses this stub's row from `values`. Returns `None` if the row does not match the
-    /// stub, or if this is not a stub.
+    /// Decompresses `packed`, the separately stored value of this row. Returns `None` if the result
+    /// does not match this row's stub, or if this row is not a stub.
     pub(in crate::store) fn unpack(&self, packed: Bytes) -> Option<Bytes> {
         let stub = self.stub.filter(|stub| {
             packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
@@ -105,7 +111,8 @@ impl<'a> StoredRow<'a> {
 }
 
 impl Stub {
-    /// Returns the numbers at the start of a stub, and the bytes after them.
+    /// Parses the lengths and the checksum at the start of a stub. Also returns the remaining
+    /// bytes.
     fn parse(bytes: &[u8]) -> Option<(Stub, &[u8])> {
         let mut rest = bytes.strip_prefix(&[STUB])?;
         let mut next = || rest.try_get_u32().ok();
@@ -122,8 +129,8 @@ pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
     row.first() == Some(&STUB)
 }
 
-/// Writes a row as a stub and a compressed value. Writes nothing and returns `None` if the row is
-/// too small to split, or is mostly its key.
+/// Writes a large row as a metadata stub and a compressed value, and returns their sizes. Writes
+/// nothing and returns `None` if the row is too small, or consists mostly of its key.
 pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Option<SplitBytes> {
     let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
     let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
@@ -140,8 +147,8 @@ pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Opti
     })))
 }
 
-/// Writes a stub that is followed by its value, as a snapshot stream has them. Returns the whole
-/// row; `None` if it exceeds `row_bytes_max`, or if the value differs from the stub.
+/// Writes a large row from a snapshot stream, where `joined` is the stub followed by the compressed
+/// value. Returns the decompressed row; `None` if it exceeds `row_bytes_max` or is damaged.
 pub(in crate::store) fn put_joined(
     key: &[u8],
     joined: &[u8],
@@ -156,7 +163,7 @@ pub(in crate::store) fn put_joined(
     Some(row)
 }
 
-/// Appends a row, compressed if that saves an eighth.
+/// Appends `row` to `out`, compressed with LZ4 if that saves at least an eighth of its size.
 fn pack(row: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + row.len() / 8 * 7, 0);

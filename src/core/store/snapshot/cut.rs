@@ -27,12 +27,12 @@ pub struct UnversionedState {
     pub revision: i64,
     /// The granted TTL of each lease in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
-    /// Users and roles, as in a snapshot.
+    /// The users, roles and auth status, as the rows of etcd's auth buckets.
     pub accounts: Accounts,
 }
 
-/// The error of a snapshot that was aborted because it keeps deleted rows on a nearly full disk.
-/// The next attempt must not allow postponing, because the disk may stay nearly full.
+/// The error of a snapshot that was aborted, because it kept the space of deleted rows from being
+/// freed on a nearly full disk. Retry without `may_postpone`: the disk may stay nearly full.
 #[derive(Debug, thiserror::Error)]
 #[error("the disk of the store is nearly full, and deleted data is removed first")]
 pub struct SnapshotPostponed;
@@ -53,16 +53,16 @@ impl Reader {
         RowExporter(&*shared.engine.freeze()).cut()
     }
 
-    /// Calls `take` with the current `UnversionedState`, and with a function that writes the
-    /// snapshot at that entry, without a hash. That function fails once the reader's pace callback
-    /// returns false.
+    /// Calls `take` with the store's revision, leases and users, and with a function that writes
+    /// the snapshot file of the same entry, without a trailing hash. That function fails if the
+    /// callback given to `paced` returns false.
     #[doc(hidden)]
     pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>)) {
         self.scheduled_snapshot(false, take);
     }
 
-    /// Works like `cut_and_snapshot`. With `may_postpone`, the snapshot may fail with
-    /// [`SnapshotPostponed`].
+    /// Works like `cut_and_snapshot`. With `may_postpone`, writing the snapshot fails with
+    /// [`SnapshotPostponed`] if the disk is nearly full.
     #[doc(hidden)]
     pub fn scheduled_snapshot(
         &self,

@@ -47,10 +47,11 @@ pub struct KeyVersion<'a> {
 /// A callback that gets the versions of all keys, in the order of their revisions.
 pub type VisitKey<'a> = dyn FnMut(KeyVersion<'_>) + 'a;
 
-/// Reads a snapshot as an import does, and writes nothing.
+/// Validates a snapshot file as an import does, without writing anything. Passes each version of
+/// each key to `visit`, and returns a summary.
 ///
 /// # Errors
-/// Those of [`Store::import`](crate::store::Store::import).
+/// Fails for the same files as [`Store::import`](crate::store::Store::import).
 pub fn examine_snapshot(
     file: impl Read + Seek,
     visit: &mut VisitKey<'_>,

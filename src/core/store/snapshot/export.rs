@@ -55,7 +55,8 @@ use crate::store::stock::names;
 use crate::store::view::SharedStore;
 use kat_proto::etcdserverpb as pb;
 
-/// Writes a snapshot. `begin` gets its size in bytes and its revision, and returns the sink.
+/// Writes the store as a bbolt snapshot file. `begin` gets the file's size in bytes and its
+/// revision, and returns the sink.
 pub(crate) fn write<W: Write>(
     shared: &SharedStore,
     begin: impl FnOnce(u64, i64) -> W,
@@ -69,12 +70,12 @@ pub(crate) fn write<W: Write>(
 /// The kind of program that will read a snapshot, which decides the rows that it gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipient {
-    /// A restore, or a member of kat that was taken over.
+    /// A snapshot restore by kat or etcd, or a kat member of a cluster that was migrated from etcd.
     Any,
-    /// A member of kat, which must know the format of the cluster.
+    /// Another kat member, which also needs the cluster's storage format.
     Member,
-    /// A stock etcd member of the cluster's version, which keeps the file as its database. It gets
-    /// no rows that it would not keep up to date.
+    /// A stock etcd member that runs the cluster version, and keeps the file as its database. It
+    /// gets only the rows that its release keeps up to date.
     StockMember,
 }
 
@@ -246,9 +247,9 @@ impl RowExporter<'_> {
     }
 
     fn revisions(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
-        // etcd purges the live row of a key that the compaction's revision has deleted and put
-        // (etcd-io/etcd#22376), and hashes it differently. So a stock member gets only the last
-        // row of such a key, as does a file whose finished purge etcd would repeat.
+        // etcd purges the live row of a key that the compact revision has deleted and put again
+        // (etcd-io/etcd#22376), and hashes it differently. So a stock etcd member gets only the
+        // last row of such a key, as does a file whose finished purge etcd would repeat.
         let keeps_all =
             recipient == Recipient::Member || recipient == Recipient::Any && !self.has_leftovers();
         let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
@@ -286,7 +287,7 @@ impl RowExporter<'_> {
             let (Some(id), Some((ttl, remaining_ttl))) = (decode_i64(key), decode_pair(row)) else {
                 panic!("bad row of a lease: {key:?}");
             };
-            // A negative number is a checkpoint, which only counts in this cluster's next term.
+            // A negative number is a lease checkpoint, valid only in this cluster's next raft term.
             let remaining_ttl = remaining_ttl.max(0);
             file.put(key, &Lease { id, ttl, remaining_ttl }.encode_to_vec())
         })

@@ -97,8 +97,8 @@ impl Store {
     /// can be opened then.
     ///
     /// # Errors
-    /// An engine that is not empty; a file that cannot be read, or is no snapshot. The engine
-    /// may hold some of its rows then: its folder must be removed.
+    /// Fails if the engine is not empty, or if the file cannot be read or is not a valid snapshot.
+    /// The engine may then hold some of the rows, so its directory must be removed.
     pub fn import(
         engine: &dyn Engine,
         file: impl Read + Seek,
@@ -111,7 +111,7 @@ impl Store {
     /// arrives.
     ///
     /// # Errors
-    /// Those of [`Store::import`].
+    /// Fails in the same cases as [`Store::import`].
     pub fn import_stream(
         engine: &dyn Engine,
         source: impl Read,
@@ -160,8 +160,8 @@ pub(crate) fn read_rows(
     Ok(imported)
 }
 
-/// Converts the database of a stock member into batches of rows. The raft position and the members
-/// come from `source`, because the member's log is more reliable than its database.
+/// Converts the database of a stock etcd member into batches of rows. The raft position and the
+/// members come from `source`, because the member's WAL is more reliable than its database.
 pub(crate) fn read_member(
     file: impl Read + Seek,
     source: &TakeoverPosition,
@@ -284,8 +284,8 @@ impl RowImporter {
         Ok(())
     }
 
-    /// Returns whether large rows are split. The format is known by then: its bucket precedes
-    /// `key`.
+    /// Returns whether large rows are stored as a stub and a compressed value. That depends on the
+    /// storage format, whose bucket precedes the bucket `key`.
     fn splits(&self) -> bool {
         self.keeps_members && SPLIT_FORMAT <= self.format
     }
@@ -458,7 +458,7 @@ impl RowImporter {
                 self.batch.put(META, name, &revision.to_be_bytes());
             }
         }
-        // Between members of kat, an older version is that of a downgrade.
+        // In a snapshot from another kat member, an older cluster version means a downgrade.
         if (source.is_some() || !self.keeps_members) && is_older_etcd_version(&self.cluster_version)
         {
             self.batch.put(META, meta::ORIGIN, &self.cluster_version);

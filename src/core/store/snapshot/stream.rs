@@ -31,7 +31,7 @@ use super::export::{Buckets, Recipient, RowExporter};
 use crate::engine::bolt::{Item, malformed_error};
 use crate::store::view::SharedStore;
 
-/// The beginning of a stream, with the version of its format.
+/// The first bytes of a snapshot stream. The last byte is the version of the stream format.
 const MAGIC: [u8; 8] = *b"katrows1";
 
 /// The kind byte of a frame that begins a bucket. `ROW` and `END` are the other kinds.
@@ -39,8 +39,8 @@ const BUCKET: u8 = b'b';
 const ROW: u8 = b'r';
 const END: u8 = b'e';
 
-/// The most bytes of a frame's key and value, and of a row after its decompression. No request is
-/// so large.
+/// The size limit for a frame's key and value, and for a decompressed row, in bytes. It is above
+/// the size of any request.
 pub(super) const FRAME_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes a snapshot of the store as a stream. Writes to the store continue meanwhile.
@@ -56,7 +56,8 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes a whole stream.
+    /// Writes a complete snapshot stream: the magic bytes, the frames that `fill` writes, and the
+    /// checksum.
     fn stream(
         sink: &mut dyn Write,
         fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,

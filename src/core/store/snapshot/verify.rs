@@ -8,8 +8,8 @@ use super::import::damaged;
 use crate::engine::bolt::malformed_error;
 use crate::store::outcome::StoreDamage;
 
-/// A database file's size is a multiple of this. Only a remainder of 32 bytes shows an appended
-/// hash.
+/// The size of an etcd database file is a multiple of this many bytes. A snapshot file has an
+/// appended hash if its size leaves a remainder of 32 bytes.
 const SECTOR_BYTES: u64 = 512;
 /// The length of a SHA-256.
 const HASH_BYTES: u64 = 32;
@@ -18,7 +18,7 @@ const HASH_BYTES: u64 = 32;
 /// Returns false if the file has no hash, as in a copy of a member's database.
 ///
 /// # Errors
-/// A file that cannot be read, or does not match.
+/// Fails if the file cannot be read, or does not match its hash.
 pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> {
     let mut hashes = || {
         let bytes = file.seek(SeekFrom::End(0))?;

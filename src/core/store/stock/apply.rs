@@ -29,7 +29,8 @@ use kat_proto::kat::log::Accounts;
 /// The bcrypt cost with which etcd 3.4 hashes a password by default.
 const BCRYPT_COST: u32 = 10;
 
-/// The flags that etcd reads when it applies an entry. They must be equal on all members.
+/// The etcd settings that affect the result of applying an entry. They must be equal on all
+/// members.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The shortest lease TTL, in seconds.
@@ -74,11 +75,12 @@ impl Store {
         self.etcd_limits = limits;
     }
 
-    /// Applies an entry of etcd. The id of its answer has member 0, and etcd's request id as its
-    /// count.
+    /// Applies an entry in etcd's format. The proposal ID of its outcome has member 0, and etcd's
+    /// request ID as its count.
     ///
     /// # Panics
-    /// The entry cannot be read: the other members have applied it, so it cannot be skipped.
+    /// Panics if the entry cannot be decoded: the other members have applied it, so it cannot be
+    /// skipped.
     pub(in crate::store) fn apply_etcd(
         &mut self,
         index: LogIndex,
@@ -109,8 +111,8 @@ impl Store {
         work.applied.answers.push(CommandOutcome { id, operation, outcome });
     }
 
-    /// Applies etcd's entries by the rules of `release` from now on, unless the migration is
-    /// finished.
+    /// Records the etcd release by whose rules later entries in etcd's format are applied. Clears
+    /// it instead if the migration is finished.
     pub(in crate::store) fn set_stock_release(&self, release: Option<Release>, batch: &mut Batch) {
         let mut state = self.shared.state.write();
         let release = release.filter(|_| state.members.is_compatible);
@@ -146,8 +148,8 @@ impl Store {
         self.execute(LogIndex(index.0 - 1), request, work)
     }
 
-    /// Applies a txn like a stock member that did not receive the request from the client: the
-    /// txn's writes take effect if only its ranges fail.
+    /// Applies a txn like a stock etcd member that did not receive the request from the client: the
+    /// txn's writes take effect even if its ranges fail.
     fn txn_with_ranges(
         &self,
         rules: Rules,
@@ -174,7 +176,7 @@ impl Store {
     fn hash_password(&self, index: LogIndex, request: &mut Request) {
         let Request::Accounts(Accounts { change: Some(change) }) = request else { return };
         let (password, hashed) = match change {
-            // Only 3.4 logs such a user without a hash, and its password may be empty.
+            // Only etcd 3.4 logs such a user without a hash, and its password may be empty.
             AccountChange::UserAdd(it) if !it.options.is_some_and(|it| it.no_password) => {
                 (&mut it.password, &mut it.hashed_password)
             }
@@ -196,8 +198,8 @@ impl Store {
     }
 }
 
-/// Returns whether stock members may disagree on a txn. Up to 3.6, only the member that received
-/// the request checks the txn's top-level ranges.
+/// Returns whether stock etcd members may get different results for a txn. Up to etcd 3.6, only the
+/// member that received the request checks the txn's top-level ranges.
 pub(super) fn may_diverge_on_ranges(rules: Rules, txn: &TxnRequest) -> bool {
     !rules.has(ReleaseChange::RangesEverywhere)
         && txn.success.iter().chain(&txn.failure).any(is_range)

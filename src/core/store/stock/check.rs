@@ -1,4 +1,4 @@
-//! Checks a request before it is proposed to a cluster that may have stock members.
+//! Checks a request before it is proposed to a cluster that may have stock etcd members.
 //!
 //! kat rejects some requests when it applies them. Stock etcd crashes on them, or its members
 //! get different results, so they must not enter the log.
@@ -26,8 +26,8 @@ impl Reader {
         self.shared().is_compatible.load(Ordering::Acquire)
     }
 
-    /// Returns whether etcd's entries are applied by the rules of `release`; `None` means the
-    /// newest.
+    /// Returns whether entries in etcd's format are applied by the rules of the etcd `release`.
+    /// `None` means the newest release of the cluster version.
     #[doc(hidden)]
     pub fn follows(&self, release: Option<Release>) -> bool {
         let shared = self.shared();
@@ -35,7 +35,8 @@ impl Reader {
         state.rules() == Rules::of_cluster(state.members.version(), release)
     }
 
-    /// Rejects a request that would make stock members crash or diverge if it were applied now.
+    /// Rejects a request that would make stock etcd members crash or diverge if it were applied
+    /// now.
     pub(crate) fn check_for_etcd(
         &self,
         caller: &Caller,
@@ -80,7 +81,7 @@ impl Reader {
     }
 }
 
-/// Rejects a name that stock etcd cannot store, or whose bytes 3.7 cannot decode.
+/// Rejects a user or role name that stock etcd cannot store, or whose bytes etcd 3.7 cannot decode.
 fn check_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
     let change = match request {
         Request::Accounts(accounts) => accounts.change.as_ref(),
@@ -110,8 +111,8 @@ fn names_revision(op: &RequestOp) -> bool {
     matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0)
 }
 
-/// Rejects a put that keeps the value or the lease of a key which the txn may have deleted before.
-/// Adds the deletions of these operations to `deleted`.
+/// Rejects a put with `ignore_value` or `ignore_lease` if the txn may have deleted its key before.
+/// Adds the ranges that `ops` delete to `deleted`.
 fn check_kept(ops: &[RequestOp], deleted: &mut Vec<KeyRange>) -> Result<(), Rejection> {
     for op in ops {
         match &op.request {

@@ -30,7 +30,8 @@ pub struct EtcdMetadata {
     pub storage: Option<(u32, u32)>,
     pub cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
-    /// Raft's configuration after the last change, from 3.5 on. A restore leaves the old one.
+    /// The raft `ConfState` after the last membership change; `None` before etcd 3.5. After a
+    /// restore, it may still be that of the old cluster.
     pub(crate) votes: Option<RaftConfiguration>,
     pub is_auth_on: bool,
     pub alarms: Vec<AlarmMember>,
@@ -44,8 +45,8 @@ impl EtcdMetadata {
         self.storage < Some((3, 6))
     }
 
-    /// Forgets the rows that the cluster's version does not update. A restore by 3.4 leaves those
-    /// of a newer release in the database.
+    /// Clears the fields that etcd does not maintain at the database's cluster version. A restore
+    /// by etcd 3.4 leaves a newer release's values in the database.
     pub fn forget_outdated(&mut self) {
         let Some(version) = self.cluster_version.as_ref().and_then(|it| release(it.as_bytes()))
         else {
@@ -82,7 +83,8 @@ impl EtcdMetadata {
         }
     }
 
-    /// Records the metadata in one row. An invalid row is ignored here, and reported by the import.
+    /// Updates the metadata from one row of the etcd database. An invalid row is ignored here, and
+    /// reported by the import.
     fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
         let count = || decode_i64(row).unwrap_or_default().cast_unsigned();
         match (bucket, key) {
@@ -130,11 +132,11 @@ pub struct TakeoverPosition {
     pub(crate) position: (LogIndex, Term),
     /// The members at `position`, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
-    /// The raft configuration at `position`. The store gets no other members.
+    /// The raft voters and learners at `position`. The imported store lists only these members.
     pub(crate) votes: RaftConfiguration,
 }
 
-/// Writes the rows of a database into an empty engine, and makes them durable.
+/// Imports an etcd member's bbolt database into an empty engine, and makes the rows durable.
 pub fn import(
     engine: &dyn Engine,
     database: impl Read + Seek,
@@ -155,8 +157,8 @@ pub fn measure(
     Ok((imported, bytes))
 }
 
-/// Puts a new store into the compatible phase of a migration, durably. Its storage format keeps out
-/// the kat releases that cannot read etcd's entries.
+/// Durably marks a new store as migrating from etcd, so that stock etcd may be a member. Also sets
+/// a storage format that kat releases refuse if they cannot read etcd's entries.
 pub fn begin_compatible(engine: &dyn Engine) {
     let mut batch = Batch::default();
     batch.put(META, meta::COMPATIBLE, &[]);
@@ -194,8 +196,8 @@ pub fn view(engine: &dyn Engine) -> io::Result<ExportPosition> {
     ExportPosition::of(&*engine.freeze())
 }
 
-/// Writes a store in the compatible phase as the database of a stock member. `begin` is called
-/// after the pages are counted, and returns the sink.
+/// Writes a store whose migration is unfinished as the bbolt database of a stock etcd member.
+/// `begin` is called after the file's pages are counted, and returns the sink.
 pub fn export<W: Write>(
     engine: &dyn Engine,
     begin: impl FnOnce(&ExportPosition) -> W,
@@ -212,7 +214,8 @@ pub fn export<W: Write>(
 }
 
 impl Reader {
-    /// Does the same as [`export`] for an open store; writes continue meanwhile.
+    /// Writes an open store as a stock etcd member's database, like [`export`]. Writes to the store
+    /// continue meanwhile.
     #[doc(hidden)]
     pub fn export_for_etcd<W: Write>(
         &self,

@@ -19,22 +19,22 @@ use kat_proto::kat::etcd_log::entry::Request as Etcd;
 use kat_proto::kat::etcd_log::{self as etcd};
 use kat_proto::kat::log;
 
-/// The first byte of field 1. In kat's entries that is the format, a number of one byte. In
-/// etcd's it is the long id of a v2 request.
+/// The protobuf tag of field 1, with which an entry may begin. In kat's entries, field 1 is the
+/// one-byte format number. In etcd's entries, it is the multi-byte ID of a v2 request.
 const FIRST_FIELD: u8 = 0x08;
 
 /// The protobuf field number of a txn in etcd's entry.
 const TXN_FIELD: u64 = 6;
 
-/// The key of the Range entry that announces the stock members' release. Its `range_end` is the
-/// release, or empty.
+/// The key of a special Range entry, which announces the release that the stock etcd members run.
+/// Its `range_end` is the release, or empty if there is none.
 pub(super) const RELEASE_KEY: &str = "kat/stock-release";
 
 /// The decoded content of an entry in etcd's format.
 pub(super) enum Content {
     Command(Box<Command>),
-    /// An announcement of the stock members' release: the request ID, and the release if there is
-    /// one.
+    /// An announcement of the release that the stock etcd members run. The fields are the request
+    /// ID and the release, if any.
     Release(u64, Option<Release>),
     /// A request that changes at most the keys of the v2 API.
     V2Write {
@@ -43,16 +43,16 @@ pub(super) enum Content {
     Nothing,
 }
 
-/// The request of an entry, with etcd's request id.
+/// A command that was decoded from an entry in etcd's format, with etcd's request ID.
 #[derive(Debug, PartialEq)]
 pub(super) struct Command {
     pub(super) id: u64,
     pub(super) caller: Caller,
     pub(super) request: Request,
-    /// The full txn, if prost cannot decode it. `request` then has it as if all nested compares
-    /// held.
+    /// The full txn, if prost cannot decode the entry. `request` then has a flattened copy, in
+    /// which all nested compares are assumed to hold.
     pub(super) nested: Option<NestedTxn>,
-    /// Whether a member of kat may wait for the results of the ranges in a txn.
+    /// Whether a kat member proposed the txn, and may need the results of its ranges.
     pub(super) wants_ranges: bool,
 }
 
@@ -74,13 +74,14 @@ impl From<lenient::InvalidMessage> for UnreadableEtcdData {
 /// The kind of change that an entry of etcd makes, as far as a migration depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EtcdEntryKind {
-    /// A change of the members or the cluster version, in a form that every etcd version reads.
+    /// A change of the members or the cluster version, in a form that every etcd release reads.
     Members,
-    /// A change of a member's attributes or the cluster version, in a form that 3.4 does not read.
+    /// A change of a member's attributes or the cluster version, in a form that etcd 3.4 cannot
+    /// read.
     MembersSince35,
     /// A change of alarms, of a downgrade, or of whether authentication is on.
     Condition,
-    /// A hashed password, which 3.4 does not read.
+    /// A user's password as a hash, which etcd 3.4 cannot read.
     PasswordHash,
     Other,
 }
@@ -142,7 +143,7 @@ pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, UnreadableEtcdData
     })
 }
 
-/// Decodes an entry.
+/// Decodes a raft log entry in etcd's format.
 pub(super) fn read(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
     match data.first() {
         None => Ok(Content::Nothing),
@@ -155,7 +156,7 @@ pub(super) fn read(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
     }
 }
 
-/// Returns a command that has no caller.
+/// Wraps a request that a member has proposed on its own behalf, and that therefore has no user.
 fn of_member(id: u64, request: Request) -> Content {
     let caller = Caller::default();
     Content::Command(Box::new(Command { id, caller, request, nested: None, wants_ranges: false }))
@@ -189,7 +190,8 @@ fn normal(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
     Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
 }
 
-/// Returns whether an entry is a login, or a write of keys or leases, without a name to escape.
+/// Returns whether an entry is a login, or a write of keys or leases, whose user names need no
+/// escaping.
 fn has_plain_names(entry: &etcd::Entry) -> bool {
     let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
     match &entry.request {
@@ -206,8 +208,9 @@ fn has_plain_names(entry: &etcd::Entry) -> bool {
     }
 }
 
-/// Reduces the ranges of a txn to what decides its result: their keys and their revisions. Their
-/// responses could fill the memory, and up to 3.5 their sort options may be unknown.
+/// Makes all ranges of a txn `count_only`, and keeps only their keys and revisions, which decide
+/// the txn's result. Their responses could fill the memory, and etcd up to 3.5 logs unknown sort
+/// options.
 pub(super) fn skip_ranges(txn: &mut TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
@@ -306,7 +309,8 @@ fn v2(request: &etcd::V2Request) -> Result<Content, UnreadableEtcdData> {
     })
 }
 
-/// Returns the member whose attributes a path names. As in etcd, the path may be below a key.
+/// Parses the member ID from a v2 path that ends with `0/members/ID/attributes`. As in etcd, any
+/// prefix is allowed.
 fn member_of_attributes(path: &str) -> Option<u64> {
     match path.split('/').collect::<Vec<_>>()[..] {
         [.., "0", "members", id, last] if last.starts_with("attributes") => {
@@ -341,7 +345,7 @@ fn conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData>
         }
         Kind::AddVoter if is_promotion => Request::MemberPromote(log::MemberPromote { member }),
         _ => {
-            // The store and raft must agree on this.
+            // The store and raft must agree on whether the member is a learner.
             row.is_learner = kind == Kind::AddLearner;
             Request::MemberAdd(log::MemberAdd { member: Some(row), learners_max: 0, replaces: 0 })
         }

@@ -26,7 +26,8 @@ const NESTED_TXNS_MAX: usize = 48;
 /// agent, so the agent's commands run as the user `root`.
 ///
 /// # Errors
-/// etcd has no such entry, or kat does not propose it to a compatible cluster.
+/// Fails if etcd's format cannot express the request, or if kat does not propose such a request
+/// during a migration.
 pub fn encode(
     reader: &Reader,
     id: u64,
@@ -66,7 +67,8 @@ pub fn encode(
     Ok(etcd::Entry { id: 0, header, request: Some(request) }.encode_to_vec())
 }
 
-/// Returns the entry that announces the release of the stock members, or that there are none.
+/// Encodes the entry that announces which release the stock etcd members run. `None` announces that
+/// there are no such members.
 pub(crate) fn encode_release(id: u64, release: Option<Release>) -> Vec<u8> {
     let range_end = release.map(|it| it.to_string()).unwrap_or_default().into();
     let range = RangeRequest { key: RELEASE_KEY.into(), range_end, ..Default::default() };

@@ -34,8 +34,8 @@ struct Node {
 
 type Tree = Option<Box<Node>>;
 
-/// Returns whether etcd allows the empty range `wanted`. `permissions` must be in the order of the
-/// user's roles.
+/// Returns whether etcd's permission check passes for `wanted`, a range whose end is not after its
+/// start. `permissions` must be in the order of the user's roles.
 pub(in crate::store) fn allows_empty<'a>(
     permissions: impl Iterator<Item = &'a Permission>,
     wanted: &KeyRange,

@@ -20,7 +20,8 @@ static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 const TRUNCATED: InvalidMessage = InvalidMessage("a field is truncated");
 
-/// The name of the only recursive message. It is left empty here, and `nested.rs` decodes it.
+/// The name of the only recursive protobuf message. Lenient decoding leaves it empty, and
+/// `nested.rs` decodes it.
 const TXN: &str = "etcdserverpb.TxnRequest";
 /// The message whose strings etcd stores as JSON, which replaces invalid bytes.
 const ATTRIBUTES: &str = "kat.etcd_log.Attributes";
@@ -29,20 +30,23 @@ const ATTRIBUTES: &str = "kat.etcd_log.Attributes";
 #[derive(Debug)]
 pub(super) struct InvalidMessage(pub(super) &'static str);
 
-/// The value of a field. No message of the log has a field of another wire type.
+/// The value of a protobuf field: a varint, or length-delimited bytes. etcd's log messages use no
+/// other wire type.
 pub(super) enum Value {
     Number(u64),
     Bytes(Bytes),
 }
 
-/// Decodes the message with this full name, as etcd does.
+/// Decodes the protobuf message whose full name is `name`, and tolerates the malformed fields that
+/// etcd tolerates.
 pub(super) fn decode<T: Message + Default>(name: &str, data: &Bytes) -> Result<T, InvalidMessage> {
     let message = MESSAGES.get_message_by_name(name).expect("proto/ has the message");
     T::decode(Bytes::from(clean(&message, data)?))
         .or(Err(InvalidMessage("a field cannot be decoded")))
 }
 
-/// Encodes the known fields of a message again, with escaped strings.
+/// Re-encodes a protobuf message so that prost accepts it: drops unknown fields, and escapes
+/// strings that are not UTF-8.
 fn clean(message: &MessageDescriptor, data: &Bytes) -> Result<Vec<u8>, InvalidMessage> {
     let mut out = Vec::new();
     if message.full_name() == TXN {
@@ -73,8 +77,8 @@ fn clean(message: &MessageDescriptor, data: &Bytes) -> Result<Vec<u8>, InvalidMe
     Ok(out)
 }
 
-/// Splits a message into its fields, without groups and numbers of fixed size. As in etcd up to
-/// 3.6, the end of a group need not repeat its number, and a varint may overflow.
+/// Splits a protobuf message into field numbers and values, skipping groups and fixed-size numbers.
+/// As in etcd up to 3.6, a group's end need not repeat its number, and a varint may overflow.
 pub(super) fn fields(data: &Bytes) -> Result<Vec<(u64, Value)>, InvalidMessage> {
     let (mut rest, mut fields, mut groups) = (&data[..], Vec::new(), 0_usize);
     while !rest.is_empty() || groups > 0 {

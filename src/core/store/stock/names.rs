@@ -47,19 +47,22 @@ pub(super) fn is_escaped(name: &str) -> bool {
     matches!(unescape(name.as_bytes()), Cow::Owned(_))
 }
 
-/// Returns the store's name and row of a user or role of etcd; `None` if the row is damaged.
+/// Converts a user or role from etcd's form to the store's, escaping names that are not UTF-8.
+/// Returns the name and the row; `None` if the row is damaged.
 pub(in crate::store) fn import(kind: &str, name: &[u8], row: &[u8]) -> Option<(String, Vec<u8>)> {
     let row = rename(kind, row, |name| escape(name).into_owned().into())?;
     Some((escape(name).into_owned(), row))
 }
 
-/// Returns etcd's name and row of a user or role of the store.
+/// Converts a user or role from the store's form to etcd's, unescaping its names. Returns the name
+/// and the row.
 pub(in crate::store) fn export(kind: &str, name: &[u8], row: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let renamed = rename(kind, row, |name| unescape(name).into_owned().into());
     (unescape(name).into_owned(), renamed.unwrap_or_else(|| row.to_vec()))
 }
 
-/// Converts the names in a row. A row that has none to convert keeps its bytes.
+/// Applies `convert` to the names in an encoded user or role; `None` if the row is malformed. If no
+/// name changes, the bytes stay the same.
 fn rename(kind: &str, row: &[u8], convert: fn(&[u8]) -> Bytes) -> Option<Vec<u8>> {
     if kind != USER {
         let role = Role::decode(row).ok()?;

@@ -55,7 +55,8 @@ impl NestedTxn {
         Ok(NestedTxn(txns))
     }
 
-    /// Returns a txn with the same effect, cost and permissions. `holds` evaluates compares.
+    /// Returns a txn of at most three levels with the same effect, quota cost and required
+    /// permissions. `holds` evaluates a list of compares.
     ///
     /// Each txn of the second level becomes one without compares. Its `success` has the operations
     /// on the path that is taken. Its `failure` never runs, and has all compares and operations.
@@ -91,7 +92,8 @@ impl NestedTxn {
         ops
     }
 
-    /// Returns the txn at position `at` and each txn below it, each without its nested txns.
+    /// Returns the txn at position `at` and all txns nested in it, as a flat list. Each keeps its
+    /// compares and its other operations.
     fn all(&self, at: usize) -> Vec<RequestOp> {
         let (mut waiting, mut txns) = (vec![at], Vec::new());
         while let Some(at) = waiting.pop() {

@@ -46,8 +46,8 @@ pub(in crate::store) enum ReleaseChange {
     NestedPermissions,
     /// A put in a txn needs permissions for its lease and for `prev_kv`.
     PutPermissions,
-    /// An update of its URLs no longer lists a learner as a voter. kat does not follow the older
-    /// rule, but corrects the lists of those members (`transport/roles.rs`).
+    /// Updating a learner's peer URLs no longer lists it as a voter. kat does not follow the older
+    /// rule, but corrects the member lists of older etcd members (`transport/roles.rs`).
     UpdateKeepsRole,
     /// NOSPACE refuses a txn whose only puts are in nested txns.
     NestedPutsCost,
@@ -65,8 +65,9 @@ pub(in crate::store) enum ReleaseChange {
     OrderedIntervals,
 }
 
-/// Each behaviour change, with the first release of each minor version that has it. Later minor
-/// versions have it from the start. 3.4 counts as having none, although its last patches have some.
+/// Each behaviour change, with the first etcd release of each minor version that has it. Later
+/// minor versions have it from the start. etcd 3.4 counts as having none, although its last patches
+/// have some.
 const RELEASE_CHANGES: [(ReleaseChange, &[[u32; 3]]); 12] = [
     (ReleaseChange::EmptyPasswordLocks, &[[3, 5, 0]]),
     (ReleaseChange::ValidPermissions, &[[3, 5, 8]]),
@@ -96,7 +97,8 @@ impl Release {
         Some(Release([numbers.next()??, numbers.next()??, numbers.next()??]))
     }
 
-    /// Returns the first release of this minor version that checks permissions as the newest does.
+    /// Returns the first release of this minor version that has all the permission checks of the
+    /// newest etcd.
     pub fn first_with_all_auth_checks(self) -> Release {
         let rows = RELEASE_CHANGES.iter().filter(|(change, _)| AUTH_CHANGES.contains(change));
         let firsts = rows.flat_map(|(_, firsts)| firsts.iter().copied().map(Release));
@@ -143,7 +145,7 @@ pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
     }
 }
 
-/// The set of release-dependent behaviours with which an entry is applied.
+/// The set of behaviours, which differ between etcd releases, with which an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct Rules {
     /// One bit for each [`ReleaseChange`].
@@ -159,9 +161,9 @@ impl Rules {
     pub(in crate::store) const OWN: Rules =
         Rules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
 
-    /// The rules for applying entries in kat's format. kat 0.2.0 may have proposed and applied
-    /// them, so a permission with an empty key keeps its effect. A newer member refuses such a
-    /// write before it proposes.
+    /// The rules for applying entries in kat's format. A permission with an empty key still grants
+    /// access, because kat 0.2.0 may have applied the same entries that way. Newer members refuse
+    /// such a write before they propose it.
     pub(in crate::store) const OWN_LOG: Rules = Rules { takes_empty_keys: true, ..Rules::OWN };
 
     fn of(release: Release) -> Rules {
@@ -174,9 +176,9 @@ impl Rules {
         Rules { changes, is_etcd: true, takes_empty_keys: false }
     }
 
-    /// Returns the rules for a cluster whose stock members run the release `stock`. If `stock` is
-    /// `None` or older than the cluster version, returns the newest rules of that version, or at
-    /// least of 3.5.
+    /// Returns the rules for the cluster version `version`, when the stock etcd members run the
+    /// release `stock`. If `stock` is `None` or older than the cluster version, returns the rules
+    /// of that version's newest patch, and at least those of etcd 3.5.
     pub(super) fn of_cluster(version: Option<&String>, stock: Option<Release>) -> Rules {
         let first = first_release(version);
         let newest = first.max(Release([3, 5, 0])).with_patch(u32::MAX);

@@ -82,12 +82,13 @@ impl<R: Read + Seek> WalReview<R> {
         Ok(WalReview { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
     }
 
-    /// Returns whether a lagging member would get the same result for an entry that the database
-    /// has applied. The caller goes back from the last entry, and stops at the first that returns
-    /// false.
+    /// Returns whether an entry that the database has already applied can be sent to a lagging
+    /// member, because every etcd release gives it the same result. The caller checks entries from
+    /// the last one backwards, and stops at the first false.
     pub(crate) fn may_be_sent(&self, data: &Bytes) -> bool {
         let Some((caller, request)) = self.read(data) else { return true };
-        // The entries before such a change saw another state than the database has.
+        // The entries before a change of alarms or auth saw a different state than the database
+        // has.
         let changes_state = match &request {
             Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
             Request::Accounts(log::Accounts { change: Some(change) }) => {
@@ -103,8 +104,8 @@ impl<R: Read + Seek> WalReview<R> {
         !changes_state && !self.differs(&caller, &request, &unknown_keys(&request))
     }
 
-    /// Processes the next entry that the database lacks. Returns whether all releases give that
-    /// entry the same result.
+    /// Processes the next WAL entry that the database has not applied. Returns whether all etcd
+    /// releases give that entry the same result.
     pub(crate) fn follow(&mut self, data: &Bytes) -> io::Result<bool> {
         let Some((caller, request)) = self.read(data) else { return Ok(true) };
         if self.differs(&caller, &request, &unknown_keys(&request)) {
@@ -129,7 +130,8 @@ impl<R: Read + Seek> WalReview<R> {
         Ok(true)
     }
 
-    /// Returns a user who could no longer log in, because kat's API takes only UTF-8.
+    /// Returns a user who could not log in after the migration, if any: kat's API accepts only
+    /// UTF-8 names.
     pub fn locked_out_user(&self) -> Option<String> {
         let users = self.accounts.users().into_iter().filter(|_| self.accounts.is_on());
         let names = users.map(|name| names::unescape(name.as_bytes()).into_owned());
@@ -137,8 +139,8 @@ impl<R: Read + Seek> WalReview<R> {
         invalid.next().map(|name| name.escape_ascii().to_string())
     }
 
-    /// Decodes a request in the form in which members apply it that did not receive it from the
-    /// client.
+    /// Decodes an entry's caller and request. Up to etcd 3.6, drops a txn's top-level ranges, as
+    /// the members do that did not receive the request from the client.
     fn read(&self, data: &Bytes) -> Option<(Caller, Request)> {
         let Command { caller, mut request, .. } = decode(data).ok()??;
         if let Request::Txn(txn) = &mut request
@@ -191,7 +193,8 @@ impl<R: Read + Seek> WalReview<R> {
     }
 }
 
-/// Returns the leases of a request, each with the empty key, which no permission covers.
+/// Returns the leases that a request refers to, each with the empty key attached. No permission
+/// covers that key, so it is the worst case for a lease whose keys are unknown.
 fn unknown_keys(request: &Request) -> Leases {
     let mut leases = Leases::default();
     if let Request::LeaseRevoke(revoke) = request {

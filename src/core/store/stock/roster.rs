@@ -127,8 +127,8 @@ impl Roster {
         roster
     }
 
-    /// Reads the v2 store of a leader's snapshot, with the voters and learners of raft. Keys of the
-    /// v2 API are ignored.
+    /// Reads the members from the v2 store in a leader's snapshot, and takes their learner flags
+    /// from the snapshot's `ConfState`. Keys of the v2 API are ignored.
     pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, UnreadableEtcdData> {
         let mut roster = Roster::from_node(&V2Root::read(&snapshot.data)?.cluster)?;
         if let Some(votes) = RaftConfiguration::of_snapshot(snapshot) {
@@ -194,8 +194,8 @@ impl Roster {
         json(&Tree { root, current_version: 2 }).into_bytes()
     }
 
-    /// Applies an entry to the member list and to raft's configuration `votes`, if it changes the
-    /// members or the version. An entry that the member list rejects changes nothing.
+    /// Applies an entry to the member list and to the raft configuration `votes`, if it changes the
+    /// members or the cluster version. An entry that the member list rejects changes nothing.
     pub(crate) fn follow(
         &mut self,
         votes: &mut RaftConfiguration,
@@ -218,7 +218,7 @@ impl Roster {
     }
 
     /// Applies an entry to the member list. Returns whether the entry was an accepted change of the
-    /// members or the version.
+    /// members or the cluster version.
     pub(crate) fn apply(
         &mut self,
         data: &Bytes,

@@ -36,7 +36,8 @@ pub(super) enum MembershipStep {
     },
     Promote,
     Remove,
-    /// An update of the peer URLs. Older releases also copy `is_learner` into their member list.
+    /// An update of the peer URLs. Older etcd releases also copy `is_learner` into their member
+    /// list.
     Update {
         is_learner: bool,
     },
@@ -81,7 +82,7 @@ impl RaftConfiguration {
         RaftConfiguration::new(&raft.voters, &raft.learners)
     }
 
-    /// Returns the configuration that a member list claims.
+    /// Derives a raft configuration from the learner flags in a member list.
     pub(crate) fn of_list(members: &[Member]) -> RaftConfiguration {
         RaftConfiguration(
             members.iter().map(|member| (MemberId(member.id), !member.is_learner)).collect(),
@@ -122,8 +123,8 @@ impl RaftConfiguration {
         }
     }
 
-    /// Makes up for membership changes that are no longer in the log. Listed members get their role
-    /// from `recorded`, and members that are no longer listed count as removed.
+    /// Accounts for membership changes that are no longer in the WAL. Members in the database's
+    /// `list` get their role from its `recorded` configuration, and all others count as removed.
     pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &RaftConfiguration) {
         self.0.extend(&recorded.0);
         self.0.retain(|id, _| list.iter().any(|member| member.id == id.0));
@@ -153,7 +154,8 @@ impl RaftConfiguration {
 }
 
 impl Store {
-    /// Notes an applied entry of etcd that updates a member, for [`Reader::mislisted_members`].
+    /// Records an applied peer URL update in etcd's format, for [`Reader::mislisted_members`].
+    /// Ignores other entries.
     pub(in crate::store) fn note_update(&self, data: &Bytes) {
         if let Some((id, MembershipStep::Update { is_learner })) = MembershipStep::read(data) {
             self.shared.state.write().members.note_update(id, is_learner);
@@ -162,14 +164,15 @@ impl Store {
 }
 
 impl Reader {
-    /// Returns the members whose last update as learners has made older releases of etcd list
-    /// them as voters. Only updates since this member's start count.
+    /// Returns the learners that older etcd releases list as voters, as a side effect of a peer URL
+    /// update. Only updates since this member started count.
     #[doc(hidden)]
     pub fn mislisted_members(&self) -> Vec<MemberId> {
         self.shared().state.read().members.mislisted().collect()
     }
 
-    /// Returns the URLs of a member's last update through stock etcd since this member's start.
+    /// Returns the peer URLs from a member's last update through stock etcd; `None` if there was
+    /// none since this member started.
     #[doc(hidden)]
     pub fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
         self.shared().state.read().members.requested_urls(id)

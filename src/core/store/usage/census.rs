@@ -14,7 +14,8 @@ use crate::store::key_range::successor;
 
 const SAMPLED_KEYS: u64 = 256;
 const DEPTH_MAX: usize = 12;
-/// The number of closed sibling prefixes from which further growth closes their parent instead.
+/// The number of sibling prefixes closed by the `auto` quota, from which further growth closes
+/// their parent prefix instead.
 const SIBLINGS_MAX: usize = 3;
 
 /// A function that selects the bytes to compare: live bytes only, or history too.
@@ -24,7 +25,7 @@ pub(super) type Measure = fn(RangeSize) -> u64;
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) total: RangeSize,
-    /// The groups one level below each prefix.
+    /// The sampled prefixes that are one level below each sampled prefix.
     children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
     sums: BTreeMap<Vec<u8>, RangeSize>,
     /// The sampled prefixes that the `auto` quota never closes. The census does not descend below
@@ -70,16 +71,17 @@ impl Census {
         }
     }
 
-    /// Returns a lower bound for the bytes by which `prefix` has grown since the `earlier` census.
+    /// Returns a lower bound for the bytes by which `prefix` has grown since the `earlier` sizes
+    /// were sampled.
     pub(super) fn growth(&self, earlier: &Census, prefix: &[u8], measure: Measure) -> u64 {
         let before = earlier.sums.get(prefix).copied().map(measure);
         measure(self.sums[prefix])
             .saturating_sub(before.unwrap_or(earlier.total.bytes() / SAMPLED_KEYS))
     }
 
-    /// Descends along the fastest-growing prefixes, and returns the deepest below which the growth
-    /// is spread out. The result is empty if the growing keys share no prefix, or if it is too
-    /// early to tell and `can_wait` is set.
+    /// Returns the prefix that causes the store's growth: descends into the fastest-growing child
+    /// until the growth is spread over many children. The result is empty if the growing keys share
+    /// no prefix, or if it is too early to tell and `can_wait` is set.
     pub(super) fn growing(
         &self,
         earlier: &Census,
@@ -87,7 +89,7 @@ impl Census {
         closed: &[&[u8]],
         can_wait: bool,
     ) -> &[u8] {
-        // Closed and vital prefixes count for the whole store, but against no other prefix.
+        // The growth of closed and exempt prefixes counts only for the whole store.
         let gross = |prefix: &[u8]| self.growth(earlier, prefix, measure);
         let known = closed.iter().copied().filter(|it| self.sums.contains_key(*it));
         let others: Vec<_> = known.chain(self.vital.iter().map(Vec::as_slice)).collect();

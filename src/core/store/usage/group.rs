@@ -20,8 +20,8 @@ const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
 /// Keys that kube-apiserver writes at its start, which show its `--etcd-prefix`.
 const APISERVER_MARKER_KEYS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
 
-/// Returns the group of a key, or of the first key of a range: a Kubernetes resource, or up to two
-/// parts without the last one. It has at most 128 bytes.
+/// Returns the prefix under which a key is grouped in statistics, of at most 128 bytes: its
+/// Kubernetes resource, or up to two leading path segments, without the key's last segment.
 pub fn group_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(GROUP_BYTES_MAX)];
     let end = match (root_end(key), part_end(key, 0)) {
@@ -35,18 +35,18 @@ pub fn group_of(key: &[u8]) -> &[u8] {
     &key[..end]
 }
 
-/// The group of a key that is one level below a prefix.
+/// The prefix that groups a key one level below a parent prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Child<'a> {
-    /// A part that ends with a separator, or a Kubernetes resource.
+    /// A prefix that ends with `/`, `:` or `|`, such as a path segment or a Kubernetes resource.
     Part(&'a [u8]),
-    /// A prefix that ends within the key's last part, and that other keys may share.
+    /// A prefix that ends within the key's last path segment, such as `web-` of `web-0`.
     Stem(&'a [u8]),
     /// The key cannot be divided further.
     Key,
 }
 
-/// Returns the group of a key that is one level below its first `from` bytes.
+/// Returns the prefix that groups `key` one level below its first `from` bytes.
 pub(super) fn child(key: &[u8], from: usize) -> Child<'_> {
     let root = root_end(key);
     let resource = root.and_then(|root| resource_end(key, root)).filter(|end| from < *end);
@@ -57,13 +57,14 @@ pub(super) fn child(key: &[u8], from: usize) -> Child<'_> {
     }
 }
 
-/// Whether a key belongs to Kubernetes.
+/// Returns whether a key is under one of the default root prefixes of Kubernetes or OpenShift.
 pub(super) fn is_kubernetes(key: &[u8]) -> bool {
     root_end(key).is_some()
 }
 
-/// Whether a cluster stops without writes to this key or prefix: the agent's keys, and the leases
-/// of Kubernetes under any `--etcd-prefix` of up to three parts.
+/// Returns whether the `auto` quota must never refuse writes to a key or prefix, because the
+/// cluster would stop. These are the kat agent's keys, and Kubernetes' lease resources under any
+/// `--etcd-prefix` of up to three path segments.
 pub(super) fn is_vital(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
     let is_root = |root: &[u8]| {
         let exists = |name: &&[u8]| RangeSize::of_prefix(tree, &[root, name].concat()).keys > 0;
@@ -89,7 +90,8 @@ fn resource_end(key: &[u8], root: usize) -> Option<usize> {
     if part.contains(&b'.') || part == b"services/" { part_end(key, first) } else { Some(first) }
 }
 
-/// Returns the end of the part that begins at `from`. A separator at its start belongs to it.
+/// Returns the offset after the separator that ends the path segment at `from`, if there is one. A
+/// separator at `from` itself does not count.
 fn part_end(key: &[u8], from: usize) -> Option<usize> {
     let at = key.get(from + 1..)?.iter().position(|byte| matches!(byte, b'/' | b':' | b'|'))?;
     Some(from + at + 2)
@@ -103,7 +105,7 @@ fn stem_end(key: &[u8], from: usize) -> Option<usize> {
     separator.map(|at| from + at + 2).or(is_numbered.then_some(word))
 }
 
-/// Returns the first key after all that have a prefix; `None` is the end of all keys.
+/// Returns the exclusive end of the range of keys with `prefix`; `None` if the range is unbounded.
 pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat())
@@ -135,7 +137,8 @@ pub fn key_text(key: &[u8]) -> String {
     text
 }
 
-/// Reads a key that [`key_text`] wrote. A backslash that begins no `\xNN` is itself.
+/// Parses a key from the escaped text that [`key_text`] writes. A backslash that does not begin
+/// `\xNN` is taken literally.
 pub fn parse_key_text(text: &str) -> Vec<u8> {
     let (mut key, mut rest) = (Vec::new(), text.as_bytes());
     while let [first, tail @ ..] = rest {

@@ -11,8 +11,8 @@ use crate::store::index::tree::QuotaBytes;
 use crate::store::key_range::successor;
 use crate::store::reader::Reader;
 
-/// The step limit of a sample's walks over top-level groups and over keys. `CHILD_STEPS` limits the
-/// walk below each of the `PARENTS` largest groups.
+/// The step limit of a size sample's scans over top-level prefixes and over keys. `CHILD_STEPS`
+/// limits the scan below each of the `PARENTS` largest prefixes.
 const STEPS: i64 = 256;
 const CHILD_STEPS: i64 = 32;
 const PARENTS: usize = 8;
@@ -32,8 +32,8 @@ pub struct SizeSample {
 /// The change in a prefix's size since a sample was taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// The growth of live bytes plus history. An estimate is the smallest change that fits the
-    /// sample.
+    /// The change of the prefix's live plus history bytes. If it is an estimate, it is the smallest
+    /// change that is consistent with the sample.
     pub bytes: i64,
     /// Whether `bytes` is an estimate, because the sample lacks a bound of the prefix's range.
     pub is_estimate: bool,

@@ -33,7 +33,8 @@ pub struct QuotaState {
     pub prefix: Vec<u8>,
     /// The bytes of the prefix's live keys.
     pub live: u64,
-    /// The prefix's quota, in bytes. For `auto`, the live bytes when the prefix was closed.
+    /// The prefix's quota, in bytes. For the `auto` quota, it is the prefix's live bytes when
+    /// `auto` began to refuse its new keys.
     pub quota: u64,
     /// Whether the `auto` setting has closed the prefix to new keys.
     pub is_auto: bool,
@@ -53,7 +54,7 @@ impl QuotaState {
     }
 }
 
-/// The reason why the quota of a prefix refuses a write. Its text is for the client.
+/// The error for a write that a prefix quota refuses. Its `Display` text is sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverQuota {
     state: QuotaState,
@@ -95,15 +96,16 @@ impl Reader {
         self.shared().policy.read().quotas.clone()
     }
 
-    /// The prefixes that have a quota, and those that `auto` has closed.
+    /// Returns the state of each prefix that has a configured quota, or whose new keys the `auto`
+    /// quota refuses.
     pub fn prefix_quotas(&self) -> Vec<QuotaState> {
         let shared = self.shared();
         let (policy, state) = (shared.policy.read(), shared.state.read());
         limits(&policy).map(|limit| limit.state(&state)).collect()
     }
 
-    /// Returns the prefix quota that a request may exceed, if any. The check is cheap: for a txn,
-    /// the puts of all branches count.
+    /// Returns the prefix quota that a request may exceed, if any. The check is cheap because it
+    /// does not evaluate a txn's compares: the puts of all branches count.
     pub fn may_exceed_prefix_quota(&self, request: &Request) -> Option<OverQuota> {
         let shared = self.shared();
         if !shared.has_policy.load(Ordering::Relaxed) {
@@ -136,7 +138,8 @@ impl SharedStore {
         *current = policy;
     }
 
-    /// Lets the `auto` quota close and reopen prefixes, after the store has changed.
+    /// Updates the set of prefixes whose writes the `auto` quota refuses, after the store has
+    /// changed.
     pub(crate) fn review_prefixes(&self) {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
             let (mut policy, state) = (self.policy.write(), self.state.read());

@@ -1,8 +1,8 @@
 //! [`Listing`]: the groups below a prefix with their sizes, and the keys with the longest history.
 //!
 //! A walk goes from group to group, and each step takes a few descents of the tree under a short
-//! lock. After [`LISTING_STEPS`] groups, each step also skips `1 / STEPS` of all bytes. So a walk
-//! ends after twice as many steps, and misses only groups that are smaller than that share.
+//! lock. After [`LISTING_STEPS`] groups, each step also skips `1 / LISTING_STEPS` of all bytes. So
+//! a walk ends after twice as many steps, and misses only groups that are smaller than that share.
 
 use std::cmp::Reverse;
 
@@ -14,12 +14,13 @@ use crate::store::key_range::successor;
 use crate::store::reader::Reader;
 use crate::store::view::SharedStore;
 
-/// The number of groups that a walk visits one by one, before it begins to skip small groups.
+/// The number of prefixes that a size listing visits one by one, before it begins to skip small
+/// ones.
 const LISTING_STEPS: i64 = 1024;
 /// The most bytes of a key, after the prefix, by which keys are grouped. This bounds the memory.
 const NAME_BYTES_MAX: usize = 256;
-/// The number of largest groups that the overview may replace by their children. A group is
-/// replaced only if it has at most [`SPLIT_STEPS`] children.
+/// The number of largest top-level prefixes that a listing may replace by their child prefixes. A
+/// prefix is replaced only if it has at most [`SPLIT_STEPS`] children.
 const SPLIT_ROWS: usize = 8;
 const SPLIT_STEPS: i64 = 128;
 /// The number of old versions from which a key's history counts as long. A history with a tenth of
@@ -38,20 +39,20 @@ pub struct PrefixRow {
 }
 
 impl PrefixRow {
-    /// The first key after the row; `None` is the end of all keys.
+    /// Returns the exclusive end of the row's key range; `None` if the range is unbounded.
     pub(super) fn end(&self) -> Option<Vec<u8>> {
         if self.is_key { Some(successor(&self.prefix).into()) } else { prefix_end(&self.prefix) }
     }
 }
 
-/// The sizes of the groups of keys below a prefix.
+/// The sizes of the child prefixes and keys one level below a prefix.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// The totals of the whole prefix.
     pub total: PrefixRow,
-    /// Groups that do not overlap, the largest first. Each has exact sums.
+    /// The child prefixes and keys, which do not overlap, the largest first. Their sizes are exact.
     pub rows: Vec<PrefixRow>,
-    /// Whether every key is in a row. If not, small groups are missing.
+    /// Whether `rows` covers every key. If not, small prefixes were skipped.
     pub is_complete: bool,
 }
 
@@ -68,8 +69,8 @@ pub struct LongHistory {
 
 #[doc(hidden)]
 impl Reader {
-    /// Lists the groups one level below a prefix. Without a prefix, a large group of a few parts
-    /// is shown as those parts.
+    /// Lists the child prefixes one level below `prefix`, with their sizes. For the empty prefix, a
+    /// large top-level prefix with few children is replaced by those children.
     pub fn list_prefixes(&self, prefix: &[u8]) -> Listing {
         let shared = self.shared();
         if prefix.is_empty() {
@@ -104,7 +105,8 @@ impl Reader {
     }
 }
 
-/// Lists the groups of the whole store.
+/// Lists the store's top-level prefixes, and replaces a large one that has few children by those
+/// children. `steps` limits the scan.
 pub(super) fn overview(shared: &SharedStore, steps: i64) -> Listing {
     let mut listing = list(shared, &[], steps);
     for (place, row) in std::mem::take(&mut listing.rows).into_iter().enumerate() {
@@ -124,7 +126,8 @@ pub(super) fn overview(shared: &SharedStore, steps: i64) -> Listing {
     listing
 }
 
-/// Lists the groups one level below a prefix.
+/// Lists the child prefixes one level below `prefix`, with their sizes. After `steps` children,
+/// small ones are skipped.
 pub(super) fn list(shared: &SharedStore, prefix: &[u8], steps: i64) -> Listing {
     let mut rows: Vec<PrefixRow> = Vec::new();
     let visit = |tree: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
@@ -162,8 +165,9 @@ fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> P
     })
 }
 
-/// Visits keys below a prefix that have some of the measured bytes. `visit` returns the key at
-/// which the walk continues. Returns the sums of the prefix, and whether nothing was skipped.
+/// Visits keys below `prefix` for which `measure` is nonzero, and skips ahead after `steps` visits.
+/// `visit` returns the key at which to continue. Returns the prefix's total size, and whether
+/// nothing was skipped.
 pub(super) fn walk(
     shared: &SharedStore,
     prefix: &[u8],

@@ -35,8 +35,9 @@ use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
-/// The percentage of the store's quota from which `auto` tracks growth. It opens all prefixes up to
-/// `OPEN_PERCENT`, closes one from `CLOSE_PERCENT`, and also refuses updates from `FREEZE_PERCENT`.
+/// The percentage of the store's quota from which the `auto` quota tracks the growth of prefixes.
+/// It accepts all writes up to `OPEN_PERCENT`, refuses a growing prefix's new keys from
+/// `CLOSE_PERCENT`, and also its updates from `FREEZE_PERCENT`.
 const WATCH_PERCENT: u64 = 60;
 const OPEN_PERCENT: u64 = 80;
 const CLOSE_PERCENT: u64 = 85;
@@ -44,46 +45,51 @@ const FREEZE_PERCENT: u64 = 95;
 /// The percentages of the quota from which `auto` closes the parent prefix when the growing child
 /// is still unclear: the first below `FREEZE_PERCENT`, and the second from there on.
 const DECIDE_PERCENT: [u64; 2] = [91, 97];
-/// `auto` reviews the prefixes whenever the store's size has changed by `1 / STEPS` of the quota.
+/// The `auto` quota checks the prefixes again whenever the store's size has changed by the quota
+/// divided by this number.
 const REVIEWS_PER_QUOTA: u64 = 400;
 
 /// A member's configured prefix quotas, and the state of the `auto` quota.
 #[derive(Clone, Default)]
 pub(crate) struct QuotaPolicy {
     pub(super) quotas: PrefixQuotas,
-    /// Whether the store is beyond `FREEZE_PERCENT`.
+    /// Whether the store has reached `FREEZE_PERCENT` of its quota, so that closed prefixes refuse
+    /// updates too.
     pub(super) is_frozen: bool,
     /// The growth of the live bytes. `all` tracks the growth including history.
     live: Trend,
     all: Trend,
-    /// The store's size in bytes and its census, at the last review.
+    /// The store's size in bytes, and the sizes of its large prefixes, at the last check.
     reviewed: (u64, Arc<Census>),
 }
 
-/// The recent growth of the store, in live bytes or in all bytes, and the prefixes closed for it.
+/// The store's recent growth, in live bytes or in all bytes, and the prefixes whose new keys are
+/// refused because of it.
 #[derive(Clone, Default)]
 struct Trend {
-    /// The census from which growth is measured, and the census that will replace it.
+    /// The sample of prefix sizes from which growth is measured, and the sample that will replace
+    /// it.
     marks: Option<[Arc<Census>; 2]>,
-    /// The prefixes that this growth has closed, with their live bytes at that time.
+    /// The prefixes whose new keys are refused, each with its live bytes when the refusal began.
     closed: Vec<(Vec<u8>, u64)>,
 }
 
 impl QuotaPolicy {
-    /// Returns a copy of the policy with new `quotas`. The decisions of `auto` stay while it stays
-    /// on.
+    /// Returns a copy of the policy with new `quotas`. If they still include `auto`, the prefixes
+    /// that it has closed stay closed.
     pub(super) fn with(&self, quotas: PrefixQuotas) -> QuotaPolicy {
         let kept = if quotas.is_auto { self.clone() } else { QuotaPolicy::default() };
         QuotaPolicy { quotas, ..kept }
     }
 
-    /// The prefixes that `auto` has closed, with their live bytes at that time.
+    /// Returns the prefixes whose new keys the `auto` quota refuses, each with its live bytes when
+    /// the refusal began.
     pub(super) fn closed(&self) -> impl Iterator<Item = &(Vec<u8>, u64)> {
         self.live.closed.iter().chain(&self.all.closed)
     }
 
-    /// Closes and reopens prefixes, given the store's `size` and `quota` in bytes. A quota of 0 is
-    /// none.
+    /// Decides which prefixes the `auto` quota closes to new keys or reopens, given the store's
+    /// `size` and `quota` in bytes. A quota of 0 means unlimited.
     pub(super) fn review(&mut self, tree: &Tree<KeyIndex>, size: u64, quota: u64) {
         let percent = (size * 100).checked_div(quota).unwrap_or(0);
         self.is_frozen = FREEZE_PERCENT <= percent;
@@ -122,8 +128,9 @@ impl QuotaPolicy {
         }
     }
 
-    /// Returns the open prefix that has grown most since a census, if it still grows, and if the
-    /// measured bytes are at least half of the store's growth.
+    /// Returns the prefix whose new keys to refuse next: the one that has grown most since the
+    /// sample `since`. Returns `None` if it has stopped growing, is exempt or is already closed, or
+    /// if the bytes that `measure` selects are less than half of the store's growth.
     fn prefix_to_close<'a>(
         &self,
         tree: &Tree<KeyIndex>,
@@ -143,8 +150,8 @@ impl QuotaPolicy {
 }
 
 impl Trend {
-    /// Records the census `now`. Returns an earlier census since which the store has grown by one
-    /// to two times `span` bytes, if there is one.
+    /// Records the size sample `now`. Returns an earlier sample since which the store has grown by
+    /// one to two times `span` bytes, if there is one.
     fn advance(&mut self, now: &Arc<Census>, measure: Measure, span: u64) -> Option<Arc<Census>> {
         let bytes = measure(now.total);
         self.marks.take_if(|[older, _]| bytes < measure(older.total));

@@ -31,18 +31,19 @@ const UNITS: [(&str, u64); 9] = [
 pub struct PrefixQuotas {
     /// Distinct prefixes, and the bytes that their live keys may take.
     pub(super) prefixes: Vec<(Vec<u8>, u64)>,
-    /// Whether a store that is nearly full closes the prefix that fills it.
+    /// Whether the `auto` quota is on: a nearly full store refuses new keys under the prefix that
+    /// fills it.
     pub(super) is_auto: bool,
 }
 
 impl PrefixQuotas {
-    /// Whether no prefix is ever closed.
+    /// Returns whether neither a prefix quota nor the `auto` quota is configured.
     pub fn is_off(&self) -> bool {
         self.prefixes.is_empty() && !self.is_auto
     }
 
-    /// Escapes a setting that kat 0.3.0 has stored, whose prefixes now look like mistakes. Returns
-    /// `None` if the setting parses as it is, or is invalid for another reason.
+    /// Returns an escaped form of a setting that kat 0.3.0 has stored, if its prefixes would now be
+    /// refused as likely mistakes. Returns `None` if it is valid, or invalid for another reason.
     pub fn escape_stored(text: &str) -> Option<String> {
         text.parse::<PrefixQuotas>().err()?;
         Some(PrefixQuotas::read(text, |_| None).ok()?.to_string())
@@ -110,7 +111,8 @@ fn items(text: &str) -> Vec<String> {
     items
 }
 
-/// Explains why the text before `=SIZE` is more likely a mistake than a prefix.
+/// Returns the reason why the text before `=SIZE` is probably a mistake; `None` if it is a
+/// plausible prefix.
 fn mistake(written: &str) -> Option<&str> {
     let name = written.trim_end_matches('*');
     let begins_with_size = |rest: &str| {

@@ -4,8 +4,8 @@ use super::group::prefix_end;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{QuotaBytes, Tree};
 
-/// The first key that a client can write. A restore that raises the revision leaves a row with the
-/// empty key before it.
+/// The smallest key that a client can write. Only the empty key sorts before it, and a restore that
+/// raises the revision leaves a row with that key.
 pub(super) const FIRST_KEY: &[u8] = &[0];
 
 /// The number of keys in a range, and the bytes that they count against the quota.

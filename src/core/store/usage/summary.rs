@@ -23,7 +23,8 @@ pub struct Usage {
     pub live_bytes: u64,
     /// The bytes that a compaction at the newest revision frees.
     pub history_bytes: u64,
-    /// The key or prefix that has most of `history_bytes`; empty if there is none.
+    /// The key or prefix that accounts for more than half of `history_bytes`; empty if there is
+    /// none.
     pub history_prefix: Bytes,
 }
 
@@ -48,7 +49,7 @@ impl Reader {
         RangeSize::of_prefix(self.shared().state.read().keyspace.tree(), &[]).history
     }
 
-    /// The largest prefixes, and the size of the history.
+    /// Summarizes the store's space: its live and history bytes, and its largest prefixes.
     #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let mut listing = self.list_prefixes(&[]);
