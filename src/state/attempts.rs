@@ -20,7 +20,8 @@ use crate::route::{Clients, Route};
 use crate::send_once::SendOnce;
 use crate::traffic::{ATTEMPT_TRAFFIC, Traffic, TrafficSample, await_losers};
 
-/// The most logins for one attempt. Each change of a user or a role can outdate a token.
+/// The most logins during one attempt of a call. Each change of a user or a role can invalidate the
+/// auth token again.
 const LOGINS_MAX: usize = 16;
 
 /// The shortest wait for a running attempt before the next attempt begins in parallel.
@@ -33,14 +34,16 @@ pub(crate) type AnyCall<'a> =
 
 /// The retry policy of a call.
 pub(crate) enum RetryPolicy {
-    /// May be sent to several endpoints, but is not hedged while a response is arriving on time.
+    /// A read, which may be sent to several endpoints. It is not hedged while a response is
+    /// arriving fast enough.
     Read,
-    /// May be sent to several endpoints. The call uses a lease or watch connection, so traffic on
-    /// the read connection does not delay its next attempt.
+    /// An idempotent lease or watch request, which may be sent to several endpoints. Traffic on the
+    /// KV connection does not delay its next attempt.
     Repeatable,
-    /// Is sent again only if a server has refused the write before it reached the raft log.
+    /// A write, which is sent again only if a server has refused it before it reached the raft log.
     Write(SendOnce),
-    /// Tries all endpoints within a third of its timeout, and then a second connection to each.
+    /// A lease keep-alive, which tries all endpoints within a third of its timeout, and then a
+    /// second connection to each.
     KeepAlive,
 }
 
@@ -62,7 +65,8 @@ struct AttemptHandle {
 }
 
 impl Attempts<'_> {
-    /// Returns the result, and the index of the endpoint at which the next call should begin.
+    /// Runs `call` with retries and hedging, beginning at the endpoint with index `first`. Returns
+    /// the result, and the index of the endpoint at which the next call should begin.
     pub(crate) async fn run(
         &self,
         first: usize,
@@ -129,7 +133,8 @@ impl Attempts<'_> {
         }
     }
 
-    /// Returns whether the response to a read is arriving fast enough, and renews the samples.
+    /// Returns whether a read's response is arriving fast enough to meet the deadline. Replaces
+    /// `samples` with each endpoint's current traffic counters.
     fn is_response_on_time(
         &self,
         running: &[usize],
@@ -151,7 +156,8 @@ impl Attempts<'_> {
         }
     }
 
-    /// Prepares an attempt, whose result is `None` if it is cancelled. Only a read gets a handle.
+    /// Prepares an attempt at one endpoint, whose result is `None` if it is cancelled. For a read,
+    /// also adds a cancellation handle to `handles`.
     fn cancellable_attempt<'a>(
         &'a self,
         route: &'a Arc<Route>,

@@ -18,9 +18,9 @@ use kat_proto::ids::Revision;
 /// free, so that a few unread watches leave room for the others. A watch without room pauses.
 const CLIENT_BACKLOG_BYTES_MAX: usize = 32 << 20;
 
-/// The limit on a client's unread bytes, up to which a waiting reader gets a whole response even if
-/// its backlog is full. Above the limit the reader gets one revision, because it may never read the
-/// rest.
+/// The hard limit on the unread events of a client's watches, in bytes. Below it, a waiting reader
+/// gets a whole response even if its queue is full. Above it, the reader gets only one revision,
+/// because it may never read the rest.
 const OVERDRAFT_BYTES: usize = 64 << 20;
 
 /// The memory that a watch may always use, in bytes.
@@ -29,13 +29,14 @@ const WATCH_RESERVED_BYTES: usize = 8 << 10;
 /// The estimated memory of an event without its keys and values, in bytes.
 const EVENT_OVERHEAD_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
 
-/// How long a woken reader has to poll again, which proves that its future was not dropped.
+/// The time within which a woken watch reader must poll again, to prove that its future was not
+/// dropped.
 const READER_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The queue between the task of a watch and its reader.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    /// The bytes in all backlogs of the client.
+    /// The total bytes of the unread events of all of the client's watches.
     client_bytes: Arc<AtomicUsize>,
     state: Mutex<State>,
     drained: Notify,

@@ -41,7 +41,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The settings of a client's connection.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a call, or one request of a list, may take. `campaign` and `lock` have no limit.
+    /// The timeout of each call, or of each page of a list. `campaign` and `lock` have no timeout.
     pub request_timeout: Duration,
     /// The user name and password, if the store has authentication enabled.
     pub credentials: Option<Credentials>,
@@ -116,12 +116,14 @@ impl Connection {
         }))
     }
 
-    /// Sends a read, or another KV request that is safe to repeat. `doing` names it in errors.
+    /// Sends a read, or another KV request that is safe to repeat. `doing` describes the request in
+    /// error messages.
     pub(crate) async fn read<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         self.call(RetryPolicy::Read, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
-    /// Sends a request about a lease or a watch, which may reach several endpoints.
+    /// Sends an idempotent lease or watch request, which may be retried or hedged on several
+    /// endpoints.
     pub(crate) async fn call_repeatable<T: Any + Send>(
         &self,
         timeout: Duration,
@@ -131,7 +133,7 @@ impl Connection {
         self.call(RetryPolicy::Repeatable, timeout, &self.0.closed, doing, call).await
     }
 
-    /// Sends a write, which is applied at most once. `doing` names it in errors.
+    /// Sends a write, which is applied at most once. `doing` describes the write in error messages.
     pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         let kind = RetryPolicy::Write(SendOnce::default());
         self.call(kind, self.0.request_timeout, &self.0.closed, doing, call).await

@@ -26,8 +26,8 @@ use kat_proto::etcdserverpb::{
 /// The responses of a stream. The first poll opens the stream.
 pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Returns the request sender and the responses of a watch stream, which ends if its member has no
-/// leader. Adds the size of the responses to `received_bytes`.
+/// Opens a watch stream, and returns its request sender and its responses. The stream ends if its
+/// member has no raft leader. Adds the size of the responses to `received_bytes`.
 pub(crate) fn watch(
     channel: Channel,
     token: Option<HeaderValue>,

@@ -22,13 +22,14 @@ use crate::source::{RawWatch, WatchTarget};
 use crate::types::LEADER_ELECTION;
 use kat_proto::ids::{LeaseId, Revision};
 
-/// The longest delay in reporting a lost election key, while the reason is looked up.
+/// The timeout for looking up why an election key was lost, which delays the report of the loss.
 const LOSS_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A named election, compatible with `etcdctl elect NAME`. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Election {
-    /// An error if the client was closed, or the name is invalid.
+    /// The client's connection; an error if the client was closed, or the election's name is
+    /// invalid.
     connection: Result<Connection>,
     prefix: String,
 }
@@ -132,13 +133,14 @@ impl Candidate {
         Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }
     }
 
-    /// Joins the queue, and waits until this candidate is first. Returns the candidate and a
-    /// revision at which it was first, or `None` if its key is gone.
+    /// Joins the election queue with `value` as the key's value, and waits until this candidate is
+    /// first. Returns it with a revision at which it was first; `None` if its key is gone.
     async fn await_first(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
         retry_until_available(|| self.enter(value)).await?;
         loop {
             let queue = self.read().await?;
-            // Remove stray keys only in the nodes' election: other prefixes may hold user data.
+            // Delete non-candidate keys only in kat's own election: other prefixes may hold user
+            // data.
             if self.prefix.strip_suffix('/') == Some(LEADER_ELECTION) {
                 retry_until_available(|| queue.remove_strays(&self.connection)).await?;
             }

@@ -165,7 +165,8 @@ impl Error {
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(CERTIFICATE_REFUSED))
     }
 
-    /// Returns whether only a closed connection suggests that the certificate was refused.
+    /// Returns whether the refusal of the client certificate is only inferred from a closed
+    /// connection, without a TLS alert.
     pub(crate) fn is_refusal_a_guess(&self) -> bool {
         let guess = format!("probably {CERTIFICATE_REFUSED}");
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(&guess))

@@ -42,13 +42,14 @@ pub struct EtcdStore(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// `None` after `close`.
+    /// The connection to the store; `None` after `close`.
     connection: Mutex<Option<Connection>>,
     scope: Scope,
     candidacy: Mutex<Option<Candidacy>>,
 }
 
-/// The client's candidacy in the nodes' election. A new one may begin once `ended` is cancelled.
+/// The client's candidacy in the election of the KAT Leader among kat's nodes. A new candidacy may
+/// begin once `ended` is cancelled.
 #[derive(Debug)]
 struct Candidacy {
     ended: CancellationToken,
@@ -80,7 +81,8 @@ impl EtcdStore {
         EtcdStore::within(&Scope::default(), channel)
     }
 
-    /// Creates a client of an embedded member. The member ends `scope` when it stops.
+    /// Creates a client of an embedded member. Its watches and sessions end with `scope`, which the
+    /// member ends when it stops.
     #[doc(hidden)]
     pub fn within(scope: &Scope, channel: &Channel) -> EtcdStore {
         let endpoint = ("the embedded store".to_owned(), Dialer::from(channel.clone()));
@@ -163,7 +165,7 @@ impl EtcdStore {
         View::open(self.connection()?, prefix).await
     }
 
-    /// Grants a lease, and keeps it alive.
+    /// Starts a session: grants a lease, and keeps it alive in the background.
     pub async fn session(&self, ttl_seconds: i64) -> Result<Session> {
         Session::begin(self.connection()?, ttl_seconds).await
     }
@@ -187,7 +189,7 @@ impl EtcdStore {
         Ok(held.map(|held| Lock { lost: held.lost.clone(), held: Elected(held) }))
     }
 
-    /// Numbers later leases consecutively from `first`, changing only the low 16 bits of the ID.
+    /// Gives later leases consecutive IDs from `first` on. Only the low 16 bits of the ID change.
     #[doc(hidden)]
     pub fn number_leases(&self, first: LeaseId) {
         self.connection().iter().for_each(|connection| connection.set_next_lease_id(first));

@@ -46,7 +46,7 @@ pub(crate) struct KeepAliveStreams {
     standby_opened: Mutex<Option<Instant>>,
 }
 
-/// The sender of one lease's keep-alives. It holds open the streams that it has used.
+/// The sender of one lease's keep-alives. It keeps the streams that it has used open.
 pub(crate) struct Renewer {
     lease: LeaseId,
     pub(crate) ttl: Duration,
@@ -83,7 +83,8 @@ impl Renewer {
         Renewer { lease, ttl, scope, streams: Mutex::default() }
     }
 
-    /// Sends one keep-alive to an endpoint, and returns the TTL; 0 if the lease is gone.
+    /// Sends one keep-alive to an endpoint, and returns the lease's remaining TTL; 0 if the lease
+    /// is gone.
     pub(crate) async fn renew(
         &self,
         at: &KeepAliveStreams,
@@ -93,8 +94,8 @@ impl Renewer {
         acknowledgement.await.unwrap_or_else(|_| Err(duplex::stream_ended_status()))
     }
 
-    /// Holds an idle stream to an endpoint open, for a fast failover. All leases together open at
-    /// most one such stream per quarter of the TTL.
+    /// Keeps an idle keep-alive stream open to a standby endpoint, for a fast failover. All leases
+    /// together open at most one such stream per quarter of the TTL.
     pub(crate) fn hold_idle_stream(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
         let (mut streams, mut opened) = (at.streams.lock(), at.standby_opened.lock());
         if let Some(stream) = streams[0].upgrade().filter(|it| it.is_open()) {
@@ -169,8 +170,8 @@ impl SharedStream {
             && self.requests.lock().as_ref().is_some_and(|it| !it.is_closed())
     }
 
-    /// Sends a keep-alive. Returns `None` if the stream has failed, or has not answered the lease's
-    /// previous keep-alive.
+    /// Sends a keep-alive, and returns the receiver of its response. Returns `None` if the stream
+    /// has failed, or has not answered the lease's previous keep-alive.
     fn send(&self, LeaseId(id): LeaseId, ttl: Duration) -> Option<Acknowledgement> {
         let mut unanswered = self.unanswered.lock();
         if let Some(earlier) = unanswered.as_ref()?.get(&id) {

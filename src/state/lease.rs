@@ -26,8 +26,8 @@ use kat_proto::ids::LeaseId;
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a failed keep-alive is retried.
 const KEEP_ALIVE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The cap on how early the holder gives up an unrenewed lease. The margin is a tenth of the TTL,
-/// and allows for a late timer.
+/// The cap on the safety margin by which the holder treats an unrenewed lease as lost before its
+/// TTL ends. The margin is a tenth of the TTL, and allows for a late timer.
 const EXPIRY_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// How long a failed revocation is retried: a cluster that recovers resets each lease's TTL.
 const REVOKE_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -116,8 +116,8 @@ impl std::panic::UnwindSafe for Lease {}
 impl std::panic::RefUnwindSafe for Lease {}
 
 impl Lease {
-    /// Grants a lease that also ends when `parent` is cancelled. `parent` must descend from the
-    /// token of the connection's scope.
+    /// Grants a lease, and starts the task that renews it. The lease also ends when `parent` is
+    /// cancelled, which must be the connection's shutdown token or a child of it.
     pub(crate) async fn grant(
         connection: &Connection,
         ttl_seconds: i64,
@@ -140,7 +140,8 @@ impl Lease {
         Ok(Lease { id: granted.ok_or(Error::Closed)??, tenure, revoked, _held: held })
     }
 
-    /// Ends the lease, and waits for its revocation. A lease that was lost before is no error.
+    /// Ends the lease, and waits for the first attempt to revoke it. Returns `Ok` at once if the
+    /// lease was already lost.
     pub(crate) async fn release(&self) -> Result<()> {
         self.tenure.end(LostReason::Resigned);
         if !matches!(self.tenure.reason(), Some(LostReason::Resigned | LostReason::Shutdown)) {
@@ -237,8 +238,8 @@ impl LeaseTask {
         }
     }
 
-    /// Sends a keep-alive at time `due`. Returns the boot-clock time from which the renewed TTL
-    /// counts, or `None` if the lease is gone.
+    /// Sends a keep-alive at the boot-clock time `due`, with `expiry` as its deadline. Returns the
+    /// time from which the renewed TTL counts, or `None` if the lease is gone.
     async fn renew(
         &self,
         renewer: &Renewer,

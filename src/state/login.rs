@@ -45,7 +45,7 @@ pub(crate) struct Login {
 struct State {
     /// The auth token; `None` while authentication is off.
     token: Option<HeaderValue>,
-    /// The count of successful logins, which identifies the token.
+    /// The serial number of the current token, which counts the successful logins.
     number: u64,
     is_valid: bool,
     /// The running logins, by the name of their endpoint.
@@ -78,7 +78,8 @@ impl Login {
         running.await
     }
 
-    /// Logs in again in the background, unless a newer token has replaced token `number`.
+    /// Logs in again in the background, unless the token with serial `number` has already been
+    /// replaced.
     pub(crate) fn refresh(self: &Arc<Self>, number: u64, name: &str, auth: &AuthClient) {
         let mut state = self.state.lock();
         if state.number == number {
@@ -86,7 +87,7 @@ impl Login {
         }
     }
 
-    /// Makes the next call log in, unless a newer token has replaced token `number`.
+    /// Makes the next call log in, unless the token with serial `number` has already been replaced.
     pub(crate) fn invalidate_token(&self, number: u64) {
         let mut state = self.state.lock();
         state.is_valid &= state.number != number;

@@ -39,7 +39,8 @@ const EXCESS_CANCELLED_WATCHERS_MAX: usize = 8;
 /// confirmation.
 const CONGESTED_BYTES: usize = 64 << 10;
 
-/// The error text of a stream that the client has ended itself. Its endpoint has not failed.
+/// The error message of a watch stream that the client has ended itself, and whose endpoint has
+/// therefore not failed.
 pub(crate) const STREAM_REPLACED: &str = "the client replaces the watch stream";
 
 /// The most streams on one connection. A further stream gets a new connection.
@@ -49,8 +50,8 @@ const STREAMS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum WatchGroup {
     Watches,
-    /// The watchers of views, which need progress notifications. A server sends none while any
-    /// watcher of the stream lags or starts at a future revision.
+    /// The watchers that keep a `View` current, and need progress notifications. A server sends
+    /// none while any watcher of the stream lags or starts at a future revision.
     Views,
     /// Watches that have paused for a slow reader, and may do so again and again. etcd keeps the
     /// unsent events of a cancelled watcher until its stream ends, so this stream is ended early.
@@ -71,7 +72,8 @@ pub(crate) struct Multiplexer {
 
 struct State {
     channel: Channel,
-    /// The streams of `channel`. New watchers use the last one; each ends with its last watcher.
+    /// The streams on `channel`. New watchers use the newest stream; each stream ends with its last
+    /// watcher.
     streams: Vec<WeakUnboundedSender<Command>>,
     /// The bytes received on the newest stream.
     received_bytes: Arc<AtomicUsize>,
@@ -132,7 +134,8 @@ impl Multiplexer {
         select_ok([first, second]).await.map(|(confirmed, _)| confirmed)
     }
 
-    /// Waits for the first response. If the client replaces the stream, the request is repeated.
+    /// Waits for the response that confirms or refuses a new watcher. If the client replaces the
+    /// stream meanwhile, the create request is sent again.
     async fn confirm(
         &self,
         mut watcher: Watcher,

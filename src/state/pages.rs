@@ -21,7 +21,7 @@ type ConvertKey = fn(&KeyValue) -> Option<Result<KV>>;
 /// A list of keys that is read one page at a time. All pages use the first page's revision.
 #[derive(Debug)]
 pub struct Pages {
-    /// An error if the client was closed.
+    /// The client's connection; an error if the client was closed.
     connection: Result<Connection>,
     prefix: String,
     each: ConvertKey,

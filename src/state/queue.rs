@@ -37,7 +37,8 @@ pub(crate) struct CandidateQueue {
 }
 
 impl CandidateQueue {
-    /// Reads the queue at a revision; 0 is the current one.
+    /// Reads the candidates under `prefix` from the store, at revision `at`; 0 means the current
+    /// revision.
     pub(crate) async fn read(
         connection: &Connection,
         prefix: &str,
@@ -96,7 +97,8 @@ impl CandidateQueue {
         earlier.max_by_key(|it| it.create_revision)
     }
 
-    /// Removes the keys that no candidate wrote, unless they were changed meanwhile.
+    /// Deletes the keys under the election's prefix that have no lease or are not UTF-8, unless
+    /// they have changed since the queue was read.
     pub(crate) async fn remove_strays(&self, connection: &Connection) -> Result<()> {
         for kv in &self.strays {
             let call = |mut clients: Clients| async move {

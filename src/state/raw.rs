@@ -73,7 +73,7 @@ fn exchange(
     service.oneshot(request).map(|sent| sent.map_err(Status::from_error)).boxed()
 }
 
-/// Fails if a response has an error in place of its first message: in the headers, or as trailers.
+/// Fails if a gRPC response has an error status, in its headers or trailers, before any message.
 async fn refuse_errors(response: Response<Body>) -> Result<Response<Body>, Status> {
     let (head, mut body) = response.into_parts();
     let first = body.frame().await.transpose()?;

@@ -99,7 +99,8 @@ fn erased(channel: Channel) -> Service {
     Service::new(channel.map_err(BoxError::from))
 }
 
-/// Returns a connection, and the function that replaces it. The old one closes after its last call.
+/// Returns a gRPC service, and a function that moves it to a new connection. The old connection
+/// closes after its last call.
 fn replaceable(dial: Dialer) -> (Service, Reconnect) {
     let (current, runtime) = (Arc::new(Mutex::new(dial.monitored())), Handle::try_current());
     let shared = Arc::clone(&current);

@@ -41,7 +41,8 @@ impl Scope {
         Scope { ended, outer, ..Scope::default() }
     }
 
-    /// Delays [`Scope::end`] until the result is dropped.
+    /// Registers a running task, so that [`Scope::end`] waits until the returned tokens are
+    /// dropped.
     pub(crate) fn enter(&self) -> Vec<TaskTrackerToken> {
         self.outer.iter().chain([&self.sessions]).map(TaskTracker::token).collect()
     }

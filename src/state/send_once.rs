@@ -29,7 +29,8 @@ struct State {
 }
 
 impl SendOnce {
-    /// Runs an attempt, and also returns whether it has sent the write.
+    /// Runs one attempt of the write. Returns its result, and whether this attempt has sent the
+    /// request.
     pub(crate) async fn attempt<T>(&self, call: impl Future<Output = T>) -> (T, bool) {
         let number = {
             let mut state = self.0.lock();
@@ -59,7 +60,8 @@ impl SendOnce {
     }
 }
 
-/// Makes the body of a write fail unless its attempt is the sender. Other bodies stay as they are.
+/// Wraps a write's request body so that it fails unless its attempt is the first to send. The body
+/// of any other request is returned unchanged.
 pub(crate) fn guard_body(body: Body) -> Body {
     let Ok((write, number)) = ATTEMPT.try_with(Clone::clone) else { return body };
     Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {

@@ -56,7 +56,7 @@ impl WatchTarget {
 /// A watch that the server has confirmed. Its responses queue without a limit, so a caller that
 /// stops reading must drop the watch.
 pub(crate) struct RawWatch {
-    /// The revision of the member when the watch was created.
+    /// The serving member's revision when the watch was created.
     pub(crate) created: Revision,
     watcher: Watcher,
     connection: Connection,
@@ -82,8 +82,9 @@ impl RawWatch {
         .await
     }
 
-    /// Opens a watch with a growing timeout. The confirmation queues after the events that other
-    /// watchers of the stream have missed, and each abandoned attempt adds more such events.
+    /// Opens a watch, and retries with a growing timeout. The server's confirmation queues after
+    /// the events that other watchers of the stream have missed, and each abandoned attempt adds
+    /// more.
     pub(crate) async fn reopen(
         connection: &Connection,
         target: &WatchTarget,
@@ -135,8 +136,8 @@ impl RawWatch {
         Ok(RawWatch { created, watcher, connection: connection.clone(), endpoint, doing })
     }
 
-    /// Returns the events of whole revisions, or a progress notification. After
-    /// [`Error::Unavailable`], a new watch may succeed.
+    /// Returns the next response, which has the events of whole revisions or is a progress
+    /// notification. After [`Error::Unavailable`], a new watch may succeed.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
         let response = self.watcher.next().await;
         if let Ok(WatchResponse { compact_revision: compacted @ 1.., .. }) = response {

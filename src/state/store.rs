@@ -50,7 +50,7 @@ pub trait StateStore: Send + Sync {
     /// Watches all keys that start with the bytes of `prefix`.
     async fn watch_prefix(&self, prefix: &str, start: Revision) -> Result<WatchStream>;
 
-    /// Runs `on_success` if every check holds, else `on_failure`; atomic.
+    /// Atomically runs `on_success` if all `checks` hold, and otherwise `on_failure`.
     async fn do_transaction(
         &self,
         checks: &[Compare],
@@ -64,7 +64,8 @@ pub trait StateStore: Send + Sync {
     /// application runs its own election with [`election`](crate::EtcdStore::election).
     async fn campaign(&self, leader_id: &str, lease_ttl_seconds: i64) -> Result<Leadership>;
 
-    /// Gives up the candidacy or the leadership, if there is one.
+    /// Withdraws this client's candidacy for KAT Leader, or gives up that leadership, if it has
+    /// either.
     async fn resign(&self) -> Result<()>;
 
     /// Returns the name of the KAT Leader; `None` if there is no leader.

@@ -11,8 +11,8 @@ use tonic::body::Body;
 /// The length of a gRPC message's prefix: the compression flag and the message length.
 const GRPC_PREFIX_BYTES: u64 = 5;
 
-/// The most outstanding bytes of a cancelled response for which its connection is kept. Resetting
-/// the stream does not stop the bytes that are already in the buffers of sockets and proxies.
+/// If a cancelled response has more outstanding bytes than this, its connection is replaced.
+/// Resetting the stream does not stop the bytes that sockets and proxies have already buffered.
 const ABANDONED_BYTES_MAX: u64 = 64 << 10;
 
 /// The interval at which the download rates of a read's competing attempts are compared.
@@ -53,7 +53,8 @@ impl Traffic {
         *self.0.lock()
     }
 
-    /// Counts the body of a response that began `latency` after its request.
+    /// Records a response's `latency`, and wraps its body so that the received bytes are counted.
+    /// `reconnect` is called if the body is dropped with many bytes outstanding.
     pub(crate) fn count(
         self: Arc<Traffic>,
         body: Body,
@@ -112,8 +113,8 @@ impl Drop for Download {
     }
 }
 
-/// Waits until the responses to `attempts` compete for bandwidth, and one of them needs that
-/// bandwidth to meet the deadline. Returns the positions of the other attempts, to be cancelled.
+/// Waits until the responses to a hedged read's `attempts` compete for bandwidth, and one needs it
+/// all to meet the deadline. Returns the positions of the other attempts, to be cancelled.
 pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Vec<usize> {
     if attempts.len() < 2 {
         return std::future::pending().await;
@@ -135,9 +136,9 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
     }
 }
 
-/// Returns the position of the response that will finish first, if it needs its rivals' bandwidth
-/// and is on time with that bandwidth. Each rival is its missing bytes, and the bytes that it
-/// received during `elapsed`.
+/// Returns the position of the response that will finish first, if it needs the others' bandwidth
+/// to finish within the time `left`. Each element of `rivals` has a response's outstanding bytes,
+/// and the bytes that it received during `elapsed`.
 fn winner(rivals: &[(u64, u64)], elapsed: Duration, left: Duration) -> Option<usize> {
     let micros = |(missing, received): (u64, u64)| {
         (u128::from(missing) * elapsed.as_micros())

@@ -2,7 +2,8 @@
 
 use kat_proto::ids::Revision;
 
-/// The key prefix of the KAT Leader election. Each candidate's key is this prefix, `/` and a lease.
+/// The key prefix of the election in which kat's nodes choose the KAT Leader. Each candidate's key
+/// is this prefix, `/` and its lease ID.
 pub const LEADER_ELECTION: &str = "/kat/leader_election";
 
 /// A key with its value.

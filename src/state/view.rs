@@ -62,15 +62,16 @@ struct State {
     applied: Revision,
     /// The highest revision at which `items` is known to be current.
     revision: Revision,
-    /// For each key that has changed since `changed` last returned: the state reported then, and
-    /// the revision of the change.
+    /// The keys that have changed since `changed` last returned, each with its previously reported
+    /// state and the revision of the change.
     unreported: BTreeMap<String, (Option<KV>, Revision)>,
     has_changed: bool,
     /// The reason why the view has no watch at present.
     outage: Option<Error>,
     /// The number of consecutive attempts that failed because the client certificate was refused.
     refusals: u32,
-    /// Whether `changed` has returned a refused certificate during this outage.
+    /// Whether `changed` has already reported the refusal of the client certificate during this
+    /// outage.
     has_reported_refusal: bool,
     /// The error that has ended the view.
     error: Option<Error>,
@@ -99,7 +100,8 @@ impl View {
         Ok(View { shared, _task: AbortOnDropHandle::new(task) })
     }
 
-    /// Returns one key, by its full name.
+    /// Returns a key from the in-memory copy; `None` if it does not exist. `key` includes the
+    /// view's prefix.
     pub fn get(&self, key: &str) -> Result<Option<KV>> {
         Ok(self.state()?.items.get(key).cloned())
     }
@@ -110,7 +112,7 @@ impl View {
         Ok(Listing { items: state.items.values().cloned().collect(), revision: state.revision })
     }
 
-    /// Returns the revision of the keys, without copying them.
+    /// Returns the revision at which the view is known to be current.
     pub fn revision(&self) -> Result<Revision> {
         Ok(self.state()?.revision)
     }
@@ -142,8 +144,8 @@ impl View {
         }
     }
 
-    /// Waits for a change, and returns the difference from the last call, in the order of the keys.
-    /// The first call returns at once, with a put for each key.
+    /// Waits for a change, and returns the events since the previous call, in key order. The first
+    /// call returns at once, with a put for each key.
     ///
     /// A key has at most one event, and none if it was created and deleted in between. Dropping
     /// the future loses nothing. A refused certificate is returned once; the next call waits.
@@ -200,8 +202,8 @@ impl SharedView {
         }
     }
 
-    /// Applies a watch's events until the watch fails, or until a progress request has had no
-    /// answer within `timeout`. Only a new list can then show the store's progress.
+    /// Applies a watch's events to the view until the watch fails, or until a progress request has
+    /// had no answer within `timeout`. The caller must then list the keys again.
     async fn apply_events(
         &self,
         mut source: RawWatch,

@@ -122,7 +122,7 @@ impl WatchTask {
         }
     }
 
-    /// Delivers events until the backlog is full.
+    /// Moves the watch's events into the reader's queue. Returns `Ok` once that queue is full.
     async fn fill_backlog(&mut self, mut source: RawWatch, backoff: &mut Backoff) -> Result<()> {
         loop {
             let response = source.next().await?;
